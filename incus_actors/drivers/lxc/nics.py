@@ -35,6 +35,7 @@ log = logging.getLogger(__name__)
 
 Nic = Mapping[str, str]
 
+_PROJECT: Final = "project"  #: of a nic among strangers: for whom its connections count
 #: What can change without taking the nic out.
 _TUNED: Final = (
     "limits.ingress",
@@ -50,6 +51,7 @@ _TUNED: Final = (
     "ipv4.routes",
     "ipv6.routes",
     SHARED,
+    _PROJECT,
 )
 #: Where a neighbour advertisement says whose address is whose MAC address, whatever headers are before it.
 _NA_TARGET: Final = "@th,64,128"
@@ -74,6 +76,8 @@ def nics_of(spec: InstanceSpec) -> dict[str, dict[str, str]]:
         nic["name"] = inside_name(spec, name)
         nic["host_name"] = host_interface(spec, name)
         nic[_OWNER] = hashlib.sha256(f"{spec.instance_dir}/{name}".encode()).hexdigest()[:20]
+        if SHARED in nic:
+            nic[_PROJECT] = spec.project
         hwaddr = device.get("hwaddr") or spec.config.get(f"volatile.{name}.hwaddr", "")
         if hwaddr:
             nic["hwaddr"] = hwaddr
@@ -372,6 +376,8 @@ def _chain(name: str, hook: str, rules: list[str]) -> list[str]:
 def _filters(nic: Nic) -> list[str]:
     """Only frames and packets with the nic's own addresses may come from it."""
     rules = _among_strangers(nic[SHARED]) if nic.get(SHARED) else []
+    if _PROJECT in nic:
+        rules.append(nft.of_project(nic[_PROJECT]))
     hwaddr = parse_hwaddr(nic["hwaddr"]) if nic.get("hwaddr") else ""
     mac = is_true(nic.get("security.mac_filtering")) or SHARED in nic
     four, six = is_true(nic.get("security.ipv4_filtering")), is_true(nic.get("security.ipv6_filtering"))

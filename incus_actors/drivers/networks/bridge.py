@@ -133,7 +133,7 @@ class NetworkDriver:
         try:
             table = nft.table_name(self.digest, spec.name)
             await nft.apply(directory / "nft.rules", nft.ruleset(table, spec.name, config, spec.leads, spec.acls))
-            await self._know_owners(spec)
+            await self._watch_tenants(spec)
         except BaseException:
             if answer["created"]:
                 await self.helper.call("bridge_down", self._down(spec.name, external))
@@ -142,13 +142,14 @@ class NetworkDriver:
         _write_state(directory, {"type": spec.type, "external": external, "fixed_hwaddr": fixed})
         return [str(problem) for problem in answer["problems"]]
 
-    async def _know_owners(self, spec: NetworkSpec) -> None:
+    async def _watch_tenants(self, spec: NetworkSpec) -> None:
         leases = [(lease.address, lease.hwaddr) for lease in self.leases(spec.name) if lease.hwaddr]
+        table = nft.table_name(self.digest, spec.name)
+        counted = nft.connections(table, spec.name, nft.connections_share())
         try:
-            table = nft.table_name(self.digest, spec.name)
-            await nft.load(nft.owners(table, spec.config, leases) + nft.stations(table))
-        except DriverError as error:  # an old nft; who shares no bridge misses nothing
-            log.warning("tenants on network %s can say that they have each other's addresses: %s", spec.name, error)
+            await nft.load(nft.owners(table, spec.config, leases) + nft.stations(table) + counted)
+        except DriverError as error:  # an old nft; who has no tenants misses nothing
+            log.warning("tenants on network %s can take others' addresses and connections: %s", spec.name, error)
 
     async def _ensure_parent(self, spec: NetworkSpec) -> None:
         parent = spec.config.get("parent", "")
@@ -181,8 +182,10 @@ class NetworkDriver:
             await self.helper.call("bridge_down", self._down(name, state.get("external", [])))
             if not missing("nft"):
                 table = nft.table_name(self.digest, name)
-                for family, one in (("inet", table), ("bridge", table), ("bridge", nft.stations_table(table))):
-                    await nft.remove(family, one)
+                for one in (table, nft.stations_table(table)):
+                    await nft.remove("bridge", one)
+                for one in (table, nft.connections_table(table)):
+                    await nft.remove("inet", one)
         await asyncio.to_thread(shutil.rmtree, directory, True)
 
     def _down(self, name: str, external: list[str]) -> dict[str, Any]:

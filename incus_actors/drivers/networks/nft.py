@@ -7,6 +7,7 @@ never touch another table.
 from __future__ import annotations
 
 import tempfile
+import zlib
 from collections.abc import Iterable, Mapping, Sequence
 from pathlib import Path
 from typing import Final
@@ -22,6 +23,10 @@ from incus_actors.model.network_values import Network, address_of, parse_address
 PREFIX: Final = "incus_actors"
 #: The mark of ARP from nics of tenants on a bridge that others share.
 STRANGER: Final = "0x696e6361"
+#: The marks of what else comes from there, until it is counted: this first byte, 18 bits for the project, 6 for one of its lists.
+_TENANT: Final = 0x6A << 24
+_LISTS: Final = 64  #: the kernel looks through a whole list for each new connection
+_CONNECTIONS_MAX: Final = Path("/proc/sys/net/netfilter/nf_conntrack_max")
 
 _SECONDS: Final = {"s": 1, "m": 60, "h": 3600, "d": 86400, "w": 604800}
 
@@ -119,6 +124,44 @@ def stations(table: str) -> str:
         f"  {heard}",
         f"  {told}",
         " }",
+        "}",
+    ]
+    return "\n".join(lines) + "\n"
+
+
+def of_project(project: str) -> str:
+    """Return the rule by which the packets of a nic are counted for its project (`connections`)."""
+    first = _TENANT | zlib.crc32(project.encode()) % (1 << 18) * _LISTS
+    return f"ether type {{ ip, ip6 }} meta mark set numgen random mod {_LISTS} offset {first}"
+
+
+def connections_share() -> int:
+    """Return how many of the connections that the kernel can track one project may have: an eighth."""
+    try:
+        return int(_CONNECTIONS_MAX.read_text()) // 8
+    except FileNotFoundError:  # nothing is tracked yet; a machine with 1 GiB has this
+        return 65536 // 8
+
+
+def connections_table(table: str) -> str:
+    """Return the name of the table that `connections` fills. No network can be called so."""
+    return f"{table}/connections"
+
+
+def connections(table: str, network: str, share: int) -> str:
+    """Return what makes the table by which a restricted project begins no more than `share` tracked connections on a bridge: when the
+    kernel's table is full, the host itself gets no new one. What was counted stays when it is made again, or when a nic goes."""
+    name = connections_table(table)
+    marked = f'iifname "{network}" meta mark & 0xff000000 == {hex(_TENANT)}'
+    over = f"add @open {{ meta mark ct count over {max(share // _LISTS, 1)} }}"
+    rules = [f"{marked} ct state new ct status & confirmed == 0 {over} drop", f"{marked} meta mark set 0"]
+    lines = [
+        f"table inet {name} {{",
+        " set open { type mark; size 65535; flags dynamic; }",
+        "}",
+        f"flush table inet {name}",
+        f"table inet {name} {{",
+        *chain("counted", "filter", "prerouting", -199, rules),  # tracking is at -200; nobody else sees the mark
         "}",
     ]
     return "\n".join(lines) + "\n"
@@ -226,6 +269,7 @@ async def tables_of(digest: str) -> list[str]:
     """Return the names of the networks that have a table of ours; none without nftables."""
     prefix = f"inet {PREFIX}_{digest}_"
     try:
-        return sorted(name.removeprefix(prefix) for name in await tables() if name.startswith(prefix))
+        ours = [name.removeprefix(prefix) for name in await tables() if name.startswith(prefix)]
+        return sorted({name.partition("/")[0] for name in ours})
     except DriverError:
         return []

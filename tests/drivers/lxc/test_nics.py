@@ -288,6 +288,7 @@ async def test_neighbours_of_a_tenant_get_no_addresses_from_it(lxc_machine: Mach
     end = host_interface(running, "eth0")
     assert f'iifname "{end}" udp sport {{ 67, 547 }} drop' in tables()
     assert f'iifname "{end}" udp dport 67 @th,288,48 != ' in tables()
+    assert "meta mark set numgen random" in tables(), "its connections count for its project"
     await sh(lxc_machine, spec, "ip addr add 10.99.0.5/24 dev eth0 && ping -c1 -W2 10.99.0.1")
     lies = "ip link set eth0 down; ip link set eth0 address 10:66:6a:00:00:02 up; ping -c1 -W1 10.99.0.1"
     assert (await lxc_machine.run(spec, "sh", "-c", lies))[0] != 0

@@ -152,7 +152,7 @@ async def test_what_changes_is_changed_and_the_rest_stays(driver):
         assert "10.98.0.0/24" in ip("route", "show", "proto", "static")
         await driver.ensure(spec(ipv4__address="none", ipv4__nat="", ipv6__nat="", ipv6__firewall="false"))
         assert "10.98.0.0/24" not in ip("route", "show", "proto", "static")
-        assert re.findall(r"chain (\w+)", rules()) == ["heard"]  # any bridge knows who has which address
+        assert re.findall(r"chain (\w+)", rules()) == ["heard", "counted"]  # any bridge watches tenants
         assert json.loads(ip("-j", "link", "show", "master", "br0"))  # the station's port was never touched
 
 
@@ -310,6 +310,37 @@ async def test_nobody_has_an_address_that_somebody_trusted_has_by_himself(driver
         assert await neighbour("10.99.1.99") == "10:66:6a:00:00:99"
     await driver.remove("br0")
     assert not [one for one in await nft.tables() if "br0" in one]
+
+
+#: Each datagram is a connection to the kernel, whoever it says to be from.
+FLOWS = """import socket, sys
+first, count = map(int, sys.argv[1:])
+wire = socket.socket(socket.AF_INET, socket.SOCK_DGRAM)
+for port in range(first, first + count):
+    wire.sendto(b"", ("10.99.1.1", port))
+"""
+
+
+async def test_no_project_fills_the_kernels_table_of_connections(driver, monkeypatch):
+    """When it is full, no other member gets a new connection to this one."""
+    monkeypatch.setattr(nft, "connections_share", lambda: 256)
+    await driver.ensure(spec())
+
+    async def tracked(name: str, last: int, project: str, first_port: int, count: int) -> int:
+        nic = {"host_name": f"v{name}", "nictype": "bridged", "shared": "10.99.1.1", "project": project}
+        await nft.load(nic_rules(nic))
+        ip("-n", name, "addr", "flush", "dev", "eth0")
+        ip("-n", name, "addr", "replace", f"10.99.1.{last}/24", "dev", "eth0")
+        ip("-n", name, "neigh", "replace", "10.99.1.1", "lladdr", link("br0")["address"], "dev", "eth0")
+        assert inside(name, sys.executable, "-c", FLOWS, str(first_port), str(count)).returncode == 0
+        table = Path("/proc/thread-self/net/nf_conntrack").read_text()
+        return len(re.findall(rf"udp .* src=10.99.1.{last} dst=10.99.1.1 ", table))
+
+    with station("br0") as one, station("br0", "10:66:6a:00:00:99") as other:
+        assert 200 < await tracked(one, 5, "p1", 10000, 2000) <= 256
+        await driver.ensure(spec())
+        assert await tracked(one, 6, "p1", 20000, 2000) < 10, "with another address, and all rules made anew"
+        assert await tracked(other, 7, "p2", 10000, 4) == 4
 
 
 async def test_leases_and_names(driver, process):

@@ -97,7 +97,8 @@ def root_giver(profiles: Sequence[ProfileLayer], own: Devices) -> str | None:
 
 
 def canonical_devices(devices: Devices | None) -> dict[str, dict[str, str]]:
-    """Return devices without their unset ("") options, sorted by name; options, too."""
+    """Return devices without their unset ("") options, sorted by name; options, too. Raises BadRequestError for too many."""
+    _check_number(devices or {})
     return {
         name: {option: value for option, value in sorted(device.items()) if value != "" or option == "type"}
         for name, device in sorted((devices or {}).items())

@@ -8,6 +8,7 @@ fields that it doesn't know. Pure; must take nothing of what the other side says
 from __future__ import annotations
 
 from collections.abc import Iterable, Iterator, Mapping
+from itertools import count
 from typing import Final
 
 from msgspec import Struct, field
@@ -18,6 +19,7 @@ _NOT_RUNNING, _STATELESS = 0, 2
 _NS_PER_S: Final = 10**9
 _OURS: Final = 1000
 _MESSAGE_BYTES_MAX: Final = 16 << 20
+_FIELDS_MAX: Final = 100_000  #: thousands of snapshots; a field of two bytes costs as much as a long one
 
 Value = int | bytes
 
@@ -43,8 +45,10 @@ def _varint(value: int) -> bytes:
     return bytes(found)
 
 
-def decode(data: bytes) -> Iterator[tuple[int, Value]]:
-    """Yield the fields of a message, without those that are neither numbers nor bytes. Raises ValueError."""
+def decode(data: bytes, counted: Iterator[int] | None = None) -> Iterator[tuple[int, Value]]:
+    """Yield the fields of a message, without those that are neither numbers nor bytes. `counted` numbers them, together with those of the
+    message that it is part of. Raises ValueError."""
+    counted = counted or count()
     if len(data) > _MESSAGE_BYTES_MAX:
         raise ValueError("the message is too long")
     at = 0
@@ -62,6 +66,8 @@ def decode(data: bytes) -> Iterator[tuple[int, Value]]:
         raise ValueError("a number has no end")
 
     while at < len(data):
+        if next(counted) >= _FIELDS_MAX:
+            raise ValueError("the message has too many fields")
         key = number()
         match key & 7:
             case 0:
@@ -84,12 +90,6 @@ def _text(value: Value) -> str:
     return value.decode()
 
 
-def _all(data: Value, number: int) -> list[Value]:
-    if not isinstance(data, bytes):
-        raise ValueError("a number where a message should be")
-    return [value for found, value in decode(data) if found == number]
-
-
 class OfferedSnapshot(Struct, frozen=True):
     """A snapshot as the source tells of it before anything else; `created_s` is a Unix time."""
 
@@ -104,13 +104,15 @@ class OfferedSnapshot(Struct, frozen=True):
         )
 
     @classmethod
-    def read(cls, data: Value) -> OfferedSnapshot:
-        """Raises ValueError."""
-        names, times = _all(data, 1), _all(data, 8)
-        created = times[0] if times else 0
-        if not names or not isinstance(created, int):
+    def read(cls, data: Value, counted: Iterator[int]) -> OfferedSnapshot:
+        """Return a part of an offer; `counted` as for `decode`. Raises ValueError."""
+        if not isinstance(data, bytes):
+            raise ValueError("a number where a message should be")
+        fields = dict(decode(data, counted))
+        created = fields.get(8, 0)
+        if 1 not in fields or not isinstance(created, int):
             raise ValueError("a snapshot without name")
-        return cls(_text(names[0]), created // _NS_PER_S if created > _NS_PER_S * 1000 else created)
+        return cls(_text(fields[1]), created // _NS_PER_S if created > _NS_PER_S * 1000 else created)
 
 
 class Header(Struct, frozen=True):
@@ -151,9 +153,11 @@ class Header(Struct, frozen=True):
     @classmethod
     def read(cls, data: bytes) -> Header:
         """Return what the other side says. Raises ValueError."""
-        fields = list(decode(data))
+        counted = count()
+        fields = list(decode(data, counted))
         numbers = {number: value for number, value in fields if isinstance(value, int)}
-        offered = {one.name: one for one in (OfferedSnapshot.read(value) for number, value in fields if number == 5)}
+        told = (OfferedSnapshot.read(value, counted) for number, value in fields if number == 5)
+        offered = {one.name: one for one in told}
         names = [_text(value) for number, value in fields if number == 4]
         return cls(
             form=numbers.get(1, RSYNC),

@@ -10,6 +10,7 @@ import pytest
 
 from incus_actors.domain.instances import (
     ProfileLayer,
+    canonical_devices,
     check_expanded_devices,
     check_own_devices,
     check_volatile_kept,
@@ -110,6 +111,8 @@ def test_devices_that_are_fine():
     check_own_devices({"n": {"type": "none"}})
     with pytest.raises(BadRequestError, match="Too many devices"):  # each is compared with all others
         check_own_devices({f"n{number}": {"type": "nic"} for number in range(30_000)})
+    with pytest.raises(BadRequestError, match="Too many devices"):  # before any is looked at
+        canonical_devices({f"n{number}": {} for number in range(30_000)})
     with pytest.raises(BadRequestError, match='Invalid device type ""'):
         check_own_devices({"n": {}})
 

@@ -10,6 +10,7 @@ from __future__ import annotations
 import asyncio
 import json
 from collections.abc import AsyncIterator, Awaitable, Callable, Collection, Iterable
+from concurrent.futures import ThreadPoolExecutor
 from contextlib import aclosing, asynccontextmanager
 from datetime import datetime
 from pathlib import Path
@@ -41,9 +42,13 @@ WORK_S: Final = 24 * 3600.0
 LAST_WORD_S: Final = 1.0  #: for the reason of the other side, which is on its way once something breaks off
 INDEX_BYTES_MAX: Final = 16 << 20
 INDEX_PARTS_MAX: Final = 200_000  #: lists and maps: nothing else runs in this process while they are made
+TENANT_VALUES_MAX: Final = 50_000  #: of any kind, in an index: some hundred snapshots
 TENANT_INDEX_BYTES_MAX: Final = 2 << 20  #: from who is limited to projects: nobody else is answered while it is read
 OFFER_BYTES_MAX: Final = 1 << 20  #: thousands of snapshots
 OUTCOME_BYTES_MAX: Final = 64 << 10  #: a reason. 16 MiB of fields would take the event loop for 8 s
+_SHORT_BYTES: Final = 2 << 10  #: of an offer that is read in a millisecond
+#: Not the threads that all other work needs: a tenant may have a thousand offers made at once
+_LONG_OFFERS: Final = ThreadPoolExecutor(1, "offers")
 
 
 class Line(Struct, frozen=True):
@@ -183,7 +188,7 @@ class Arrival(Struct):
         answer = Header(snapshots=self.wanted, ours=named, refresh=refresh, runs=self.offer.runs)
         await self.line.control.send(answer.encode())
         most = TENANT_INDEX_BYTES_MAX if self.limited else INDEX_BYTES_MAX
-        index = _json(await _whole(self.line.files, most)).get("config")
+        index = _json(await _whole(self.line.files, most), limited=self.limited).get("config")
         await self.line.files.send(json.dumps({"StatusCode": 200, "Error": "", "Refresh": refresh}).encode())
         await self.line.files.end()
         return index if isinstance(index, dict) else {}
@@ -237,9 +242,15 @@ async def _header(control: Wire) -> Header:
     data = await _message(control)
     if len(data) > OFFER_BYTES_MAX:
         raise MemberError("The offer of the other server is too large")
-    if reason := await asyncio.to_thread(_read, refusal, data):
+    if len(data) <= _SHORT_BYTES:
+        return _offer(data)
+    return await asyncio.get_running_loop().run_in_executor(_LONG_OFFERS, _offer, data)
+
+
+def _offer(data: bytes) -> Header:
+    if reason := _read(refusal, data):
         raise MemberError(reason)
-    return await asyncio.to_thread(_read, Header.read, data)
+    return _read(Header.read, data)
 
 
 async def _outcome(control: Wire) -> Outcome:
@@ -298,8 +309,9 @@ async def _chunks(wire: Wire) -> AsyncIterator[bytes]:
         raise MemberError(f"The connection broke off: {error}") from error
 
 
-def _json(data: bytes) -> dict[str, Any]:
-    if data.count(b"[") + data.count(b"{") > INDEX_PARTS_MAX:
+def _json(data: bytes, *, limited: bool = False) -> dict[str, Any]:
+    parts = data.count(b"[") + data.count(b"{")
+    if parts > INDEX_PARTS_MAX or (limited and parts + data.count(b",") > TENANT_VALUES_MAX):
         raise MemberError("The index of the other server has too much in it")
     try:
         found = msgspec.json.decode(data)  # several times as fast as the standard library's

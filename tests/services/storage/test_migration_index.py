@@ -2,9 +2,14 @@
 
 from __future__ import annotations
 
+import asyncio
+import threading
+from concurrent.futures import ThreadPoolExecutor
+
 import pytest
 
 from incus_actors.errors import MemberError
+from incus_actors.model.migration import Header, OfferedSnapshot, encode
 from incus_actors.services.storage import migration
 
 
@@ -13,3 +18,34 @@ def test_an_index_of_millions_of_lists_is_none() -> None:
     with pytest.raises(MemberError, match="too much in it"):
         migration._json(b'{"config":[%s[]]}' % (b"[]," * 200_000))
     assert migration._json(b'{"config":[[],{}]}') == {"config": [[], {}]}
+
+
+def test_a_tenants_index_has_only_so_many_values() -> None:
+    many = b'{"config":{%s"a":""}}' % b"".join(b'"%d":"",' % number for number in range(60_000))
+    assert len(migration._json(many)["config"]) == 60_001
+    with pytest.raises(MemberError, match="too much in it"):
+        migration._json(many, limited=True)
+
+
+class Says:
+    def __init__(self, data: bytes) -> None:
+        self._data = data
+
+    async def receive(self) -> bytes:
+        return self._data
+
+
+async def test_an_offer_costs_little_and_none_of_the_threads_that_others_need() -> None:
+    loop, ended = asyncio.get_running_loop(), threading.Event()
+    loop.set_default_executor(ThreadPoolExecutor(1))
+    taken = loop.run_in_executor(None, ended.wait)
+    honest = Header(snapshots=tuple(OfferedSnapshot(f"snap{number}", number) for number in range(2000)))
+    hostile = encode([(5, encode([(1, b"a"), *[(4, 0)] * 1000]))] * 101)
+    try:
+        async with asyncio.timeout(30):
+            assert await migration._header(Says(honest.encode())) == honest
+            with pytest.raises(MemberError, match="too many fields"):
+                await migration._header(Says(hostile))
+    finally:
+        ended.set()
+        await taken

@@ -38,12 +38,13 @@ class Migrations(Struct, frozen=True):
         peer = transfer.peer
         if peer is not None:
             peer.check()
+            way = Way(confined=caller.limited, certificate=peer.certificate, project=project or "")
             return self.operations.create(
                 kind="task",
                 description=transfer.description,
                 project=project,
                 resources=transfer.resources,
-                run=lambda operation: self._dialled(operation, peer, transfer, confined=caller.limited),
+                run=lambda operation: self._dialled(operation, peer, transfer, way),
                 caller=caller,
             )
         sockets = SocketSet((CONTROL, FILES), timeout_s=CONNECT_S, for_strangers=True)
@@ -58,8 +59,7 @@ class Migrations(Struct, frozen=True):
             sockets=sockets,
         )
 
-    async def _dialled(self, operation: Operation, peer: Peer, transfer: Transfer, *, confined: bool) -> None:
-        way = Way(confined=confined, certificate=peer.certificate)
+    async def _dialled(self, operation: Operation, peer: Peer, transfer: Transfer, way: Way) -> None:
         async with self._wire(peer, CONTROL, way) as control, self._wire(peer, FILES, way) as files:
             await transfer.run(Line(control, files), OperationReport(operation))
 

@@ -30,7 +30,8 @@ class ImageUpdateSource(msgspec.Struct, kw_only=True):
 
 class ImageOrigin(msgspec.Struct, frozen=True, array_like=True, kw_only=True):
     """An image on another server, as somebody named it. `protocol`: simplestreams, incus, or direct (`server` is an address
-    that answers with a hash then). `confined`: asked for by a caller who may reach public addresses only."""
+    that answers with a hash then). `confined`: asked for by a caller who may reach public addresses only. `project` is the one
+    on that server, `asked_for` ours."""
 
     protocol: str
     server: str
@@ -42,6 +43,7 @@ class ImageOrigin(msgspec.Struct, frozen=True, array_like=True, kw_only=True):
     kind: str = ""
     architectures: tuple[str, ...] = ()
     confined: bool = False
+    asked_for: str = ""
 
 
 class Image(msgspec.Struct, kw_only=True):

@@ -57,6 +57,7 @@ async def refresh(
         kind=image.type,
         architectures=(image.architecture,),
         confined=open_to_limited(host.database(), image.project) if confined is None else confined,
+        asked_for=image.project,
     )
     offer = await remotes.look_up(origin, image.project)
     if offer.fingerprint == image.fingerprint:

@@ -63,7 +63,7 @@ class Catalogues:
     async def read(self, server: str, way: Way, fingerprint: str, said: Said) -> Kept:
         """Return all images of a server; while it can't answer, what it said before will do. A whole `fingerprint` means the same for ever:
         nobody is asked then."""
-        key = (server.rstrip("/"), way)
+        key = (server.rstrip("/"), Way(way.confined, way.certificate))
         kept = self._kept.pop(key, None) or Kept()
         self._kept[key] = kept
         if kept.catalogue.has(fingerprint):

@@ -2,13 +2,14 @@
 
 Owns these threads. A name server that never answers keeps one of them for half a minute, and whoever names an image server may have such
 a one: in the threads that everybody shares all other work of the daemon would wait for it. Used by `Web`; must never let those who are
-limited to projects keep an administrator waiting.
+limited to projects keep an administrator, or another project, waiting.
 """
 
 from __future__ import annotations
 
 import asyncio
 import socket
+import weakref
 from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
 from functools import partial
@@ -18,19 +19,27 @@ from aiohttp.abc import AbstractResolver, ResolveResult
 
 T = TypeVar("T")
 
-_THREADS: Final = {confined: ThreadPoolExecutor(32, "names") for confined in (False, True)}
+_OF_ADMINISTRATORS: Final = ThreadPoolExecutor(32, "names")
+PROJECT_THREADS: Final = 4
+#: Of the projects for which somebody waits; their threads end with them
+_OF_PROJECTS: Final = weakref.WeakValueDictionary[str, ThreadPoolExecutor]()
 
 
-async def apart(work: Callable[[], T], *, confined: bool) -> T:
-    """Return what `work` returns, which may ask for names; `confined`: for somebody who is limited to projects."""
-    return await asyncio.get_running_loop().run_in_executor(_THREADS[confined], work)
+async def apart(work: Callable[[], T], tenant: str | None) -> T:
+    """Return what `work` returns, which may ask for names. `tenant`: the project of somebody who is limited to projects."""
+    threads = _OF_ADMINISTRATORS
+    if tenant is not None:
+        threads = _OF_PROJECTS.setdefault(tenant, ThreadPoolExecutor(PROJECT_THREADS, "names"))
+    running = threads.submit(work)
+    running.add_done_callback(lambda _done: threads)  # keeps them: who gives up waiting gets no new ones
+    return await asyncio.wrap_future(running)
 
 
 class Names(AbstractResolver):
     """What aiohttp asks."""
 
-    def __init__(self, *, confined: bool) -> None:
-        self._confined = confined
+    def __init__(self, tenant: str | None) -> None:
+        self._tenant = tenant
 
     async def resolve(
         self, host: str, port: int = 0, family: socket.AddressFamily = socket.AF_INET
@@ -46,7 +55,7 @@ class Names(AbstractResolver):
                 proto=protocol,
                 flags=socket.AI_NUMERICHOST | socket.AI_NUMERICSERV,
             )
-            for found, _, protocol, _, address in await apart(look, confined=self._confined)
+            for found, _, protocol, _, address in await apart(look, self._tenant)
         ]
 
     async def close(self) -> None:

@@ -319,7 +319,7 @@ async def _counted(chunks: AsyncIterator[bytes], told: Callable[[int], None]) ->
 
 
 def _way(origin: ImageOrigin) -> Way:
-    return Way(confined=origin.confined, certificate=origin.certificate)
+    return Way(confined=origin.confined, certificate=origin.certificate, project=origin.asked_for)
 
 
 def _incus_url(origin: ImageOrigin, path: str, *, secret: bool) -> str:

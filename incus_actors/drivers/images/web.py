@@ -74,10 +74,16 @@ def _names(word: str, host: str) -> bool:
 
 class Way(Struct, frozen=True):
     """How a server is reached. `confined`: for a caller who may reach public addresses only. `certificate`: PEM of the one
-    that the server must show; empty: any that this machine's authorities vouch for."""
+    that the server must show; empty: any that this machine's authorities vouch for. `project`: for which it is asked."""
 
     confined: bool = False
     certificate: str = ""
+    project: str = ""
+
+    @property
+    def tenant(self) -> str | None:
+        """Return the project whose share of the daemon is used; None for an administrator."""
+        return self.project if self.confined else None
 
 
 class Answer(Struct, frozen=True):
@@ -205,9 +211,7 @@ class Web(Struct, frozen=True):
                 raise ForbiddenError(_REFUSED)
             return (ShortSocket if way.confined else socket.socket)(family, kind, protocol)
 
-        connector = aiohttp.TCPConnector(
-            socket_factory=connect, resolver=Names(confined=way.confined), force_close=True
-        )
+        connector = aiohttp.TCPConnector(socket_factory=connect, resolver=Names(way.tenant), force_close=True)
         timeout = aiohttp.ClientTimeout(total=None, sock_connect=CONNECT_S)
         shown = url.partition("?")[0]  # the rest is a secret
         async with aiohttp.ClientSession(connector=connector, timeout=timeout, headers=self.headers) as session:
@@ -237,13 +241,11 @@ class Web(Struct, frozen=True):
             return (ShortSocket if way.confined else socket.socket)(family, kind, protocol)
 
         timeout = aiohttp.ClientTimeout(total=None, sock_connect=CONNECT_S, sock_read=SILENCE_S)
-        connector = aiohttp.TCPConnector(
-            socket_factory=connect, resolver=Names(confined=way.confined), force_close=True
-        )
+        connector = aiohttp.TCPConnector(socket_factory=connect, resolver=Names(way.tenant), force_close=True)
         async with aiohttp.ClientSession(connector=connector, timeout=timeout, headers=self.headers) as session:
             trail = _Trail(url)
             while True:
-                proxy, tls = await apart(partial(self._as_now().hop, trail.url, way), confined=way.confined)
+                proxy, tls = await apart(partial(self._as_now().hop, trail.url, way), way.tenant)
                 async with session.request(
                     method, trail.url, headers=headers, proxy=proxy, ssl=tls or True, data=data, allow_redirects=False
                 ) as response:

@@ -128,6 +128,7 @@ class RemoteImageService:
             kind=named.kind,
             architectures=tuple(known),
             confined=confined,
+            asked_for=project,
         )
 
     async def for_instance(self, project: str, found: Found, report: Report, *, asked: int) -> ImageRecord:
@@ -161,7 +162,9 @@ class RemoteImageService:
             raise MemberError(f"{FAILED}{error}") from error
         return await self.obtain(found, _wanted(project, post, found), report, caller=caller)
 
-    async def push(self, files: ImageFiles, post: ImageExportPost, report: Report, *, confined: bool) -> None:
+    async def push(
+        self, project: str, files: ImageFiles, post: ImageExportPost, report: Report, *, confined: bool
+    ) -> None:
         """Bring an image to another server. Raises ApiError."""
         if not post.target.startswith("https://"):
             raise BadRequestError(f'Invalid image server "{post.target}": it must begin with https://')
@@ -171,6 +174,7 @@ class RemoteImageService:
             certificate=post.certificate,
             secret=post.secret,
             confined=confined,
+            asked_for=project,
         )
         told, loop = _teller(report), asyncio.get_running_loop()
         began = loop.time()

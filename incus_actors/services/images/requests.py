@@ -135,7 +135,7 @@ class ImageRequests:
         async def push(report: Report) -> None:
             files = await images.local_files(whole, report)
             with images.hold(whole):
-                await images.remotes.push(files, post, report, confined=caller.limited)
+                await images.remotes.push(project, files, post, report, confined=caller.limited)
 
         return Job("Exporting image", push)
 

@@ -15,6 +15,7 @@ from pathlib import Path
 import pytest
 
 from incus_actors.drivers.images import web as module
+from incus_actors.drivers.images.names import PROJECT_THREADS
 from incus_actors.drivers.images.web import Proxies, Way, Web, WebError, is_public
 from incus_actors.errors import ForbiddenError
 from incus_actors.security.certificates import make_certificate
@@ -244,3 +245,32 @@ async def test_a_name_that_nobody_answers_for_keeps_no_other_work_waiting(
         ended.set()
     with pytest.raises(WebError, match="no such host"):
         await asking
+
+
+async def test_silent_name_servers_of_one_project_keep_no_other_waiting(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Nor does it get more threads by giving up and asking again."""
+    waiting, ended = list[str](), threading.Event()
+
+    def silent(host: str, *_arguments: object, **_options: object) -> None:
+        if host == "silent.example":
+            waiting.append(host)
+            ended.wait()
+        raise socket.gaierror(socket.EAI_AGAIN, "no answer")
+
+    def ask(host: str, project: str) -> asyncio.Task[object]:
+        return spawn(Web().get(f"http://{host}/", Way(confined=True, project=project), limit_bytes=10), name="ask")
+
+    monkeypatch.setattr(socket, "getaddrinfo", silent)
+    try:
+        for _ in range(2):
+            asking = [ask("silent.example", "p1") for _ in range(40)]
+            while len(waiting) < PROJECT_THREADS:
+                await asyncio.sleep(0.01)
+            with pytest.raises(WebError, match="no such host"):
+                await asyncio.wait_for(ask("other.example", "p2"), 30)
+            for task in asking:
+                task.cancel()
+            await asyncio.wait(asking)
+        assert len(waiting) == PROJECT_THREADS
+    finally:
+        ended.set()

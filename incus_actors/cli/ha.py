@@ -20,6 +20,7 @@ from incus_actors.cli.inspect import fetch, print_whole
 from incus_actors.domain.leases.leases import LOST_FROM, LOST_SINCE, LOST_UNTIL
 
 WORK_S = 600.0
+_REMEDY = '"incus config set NAME user.actors.ha=auto" asks for it'
 
 
 @click.group()
@@ -31,7 +32,7 @@ def ha() -> None:
 @click.option("--json", "as_json", is_flag=True, help="The rows as JSON.")
 @click.option("--watch", is_flag=True, help="Show them again every second, until Ctrl-C.")
 def status(as_json: bool, watch: bool) -> None:
-    """List the instances that are to be taken over when their server dies: by whom, and what would be lost now."""
+    """List what becomes of each instance when its server dies: who takes it over, and what would be lost now."""
     _show(as_json)
     while watch:
         time.sleep(1)
@@ -45,14 +46,31 @@ def _show(as_json: bool) -> None:
         click.echo(json.dumps(found, indent=1))
         return
     if not found["instances"]:
-        click.echo('No instance is to be taken over: "incus config set NAME user.actors.ha=auto" asks for it')
+        click.echo(f"No instance is to be taken over: {_REMEDY}")
         return
     table = Table(box=box.ASCII)
     for heading in ("INSTANCE", "RUNS ON", "COPIES", "IF THAT SERVER DIED NOW"):
         table.add_column(heading)
-    for row in found["instances"]:
+    for row in _all_of(found):
         table.add_row(_title(row), row["member"], ", ".join(map(_copy, row["copies"])) or "-", _outcome(row))
     print_whole(Console(highlight=False), table)
+    _footnotes(found)
+
+
+def _all_of(found: dict[str, Any]) -> list[dict[str, Any]]:
+    """Return the rows of those that have asked for protection, and of the other running instances."""
+    down = {"copies": [], "goes_to": "", "reason": "it is not protected"}
+    return [*found["instances"], *({**row, **down} for row in found.get("unprotected", ()))]
+
+
+def _footnotes(found: dict[str, Any]) -> None:
+    if found.get("unprotected"):
+        click.echo(f"Protection is off by default: {_REMEDY}")
+    if waits_s := [row["within_s"] for row in found["instances"] if row["goes_to"] and found["quorum"]]:
+        click.echo(
+            f"If a server is only cut off, or only its daemon dies, up to {max(waits_s):.1f} s more are missing: its instances"
+            ' run on until their lease ends. That is kept there ("incus-actors ha lost").'
+        )
 
 
 @ha.command()
@@ -60,20 +78,20 @@ def _show(as_json: bool) -> None:
     "--kill", "killed", metavar="MEMBER", multiple=True, required=True, help="This server dies; may be repeated."
 )
 def rehearse(killed: tuple[str, ...]) -> None:
-    """Say who would go where if servers died together. Nothing is touched; exit code 1 if anything protected would stay down."""
+    """Say who would go where if servers died together. Nothing is touched; exit code 1 if anything would stay down."""
     found: dict[str, Any] = fetch(f"/internal/ha?kill={quote(','.join(killed))}")
-    down = [row for row in found["instances"] if not row["goes_to"]]
+    rows = _all_of(found)
     if not found["quorum"]:
-        down = found["instances"]
         click.echo(
             "No majority of the database members would be left: nothing is taken over, and what is protected freezes"
         )
-    else:
-        for row in found["instances"]:
-            click.echo(f"{_title(row)}: {_outcome(row)}")
-    if not found["instances"]:
-        click.echo("Nothing that runs there is to be taken over")
-    if down:
+        rows = [{**row, "goes_to": "", "reason": row["reason"] or "no majority"} for row in rows]
+    for row in rows:
+        click.echo(f"{_title(row)}: {_outcome(row)}")
+    if not rows:
+        click.echo("Nothing runs there")
+    _footnotes(found)
+    if not all(row["goes_to"] for row in rows):
         raise SystemExit(1)
 
 
@@ -89,7 +107,7 @@ def recover(name: str, to: str, project: str, accept_loss: bool, force: bool) ->
     found: dict[str, Any] = fetch(path)
     lost = "nobody knows how much of its last minutes is lost"
     if found["lost_s"] is not None:
-        lost = f"what it wrote in its last {found['lost_s']:.1f} s is lost"
+        lost = f"what it wrote in the {found['lost_s']:.1f} s before that, and since, is lost"
     click.echo(f"{found['member']} has said nothing for {found['silent_s']:.0f} s. On {found['goes_to']} {lost}.")
     question = (
         f"Is {found['member']} off? Nothing has stopped {name} there, and it must not run twice (yes/no) [default=no]: "

@@ -56,18 +56,37 @@ def test_a_rehearsal_fails_when_something_would_stay_down(monkeypatch: pytest.Mo
     done = run(monkeypatch, {"instances": [WEB], "quorum": True}, "rehearse", "--kill", "m1", "--kill", "m3")
     assert (done.exit_code, done.output, asked) == (
         0,
-        "web: starts on m2 after about 3.3 s, 0.4 s lost\n",
+        (
+            "web: starts on m2 after about 3.3 s, 0.4 s lost\n"
+            "If a server is only cut off, or only its daemon dies, up to 3.3 s more are missing: its instances run on until their"
+            ' lease ends. That is kept there ("incus-actors ha lost").\n'
+        ),
         ["/internal/ha?kill=m1%2Cm3"],
     )
     assert run(monkeypatch, {"instances": [WEB, MAIL], "quorum": True}, "rehearse", "--kill", "m1").exit_code == 1
     assert run(monkeypatch, {"instances": [WEB], "quorum": False}, "rehearse", "--kill", "m1").exit_code == 1
 
 
+def test_what_has_not_asked_for_protection_stays_down(monkeypatch: pytest.MonkeyPatch) -> None:
+    answer = {
+        "instances": [WEB],
+        "unprotected": [{"name": "dns", "project": "default", "member": "m1"}],
+        "quorum": True,
+    }
+    done = run(monkeypatch, answer, "rehearse", "--kill", "m1")
+    assert (done.exit_code, done.output.splitlines()[1]) == (1, "dns: stays down: it is not protected")
+    assert "user.actors.ha=auto" in done.output
+    assert "stays down: it is not protected" in run(monkeypatch, answer, "status").output
+
+
 def test_nothing_is_recovered_before_somebody_says_that_the_server_is_off(monkeypatch: pytest.MonkeyPatch) -> None:
     outlook = {"member": "m1", "silent_s": 75.2, "goes_to": "m2", "lost_s": 0.6}
     path = "/internal/ha/recover?name=db&project=default&to="
     refused = run(monkeypatch, outlook, "recover", "db", says="no\n")
-    assert "m1 has said nothing for 75 s. On m2 what it wrote in its last 0.6 s is lost." in refused.output
+    assert (
+        "m1 has said nothing for 75 s. On m2 what it wrote in the 0.6 s before that, and since, is lost."
+        in refused.output
+    )
     assert (refused.exit_code, asked) == (1, [path])
     done = run(monkeypatch, outlook, "recover", "db", "--accept-loss", says="yes\n")
     assert (done.exit_code, asked) == (0, [path, f"POST {path}&accept-loss=true"])

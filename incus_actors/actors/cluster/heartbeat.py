@@ -223,6 +223,15 @@ class HeartbeatTable:
         health = self._members.get(member_id)
         return None if health is None else health.beat
 
+    def exposed(self, member_id: int) -> list[tuple[int, int, int]]:
+        """Return (instance, who has a copy, what that lacks at most in ms) of a member's instances: what it has said last, and the time
+        since then. A member that is silent may only be cut off, or have lost its daemon, while its instances go on writing."""
+        health = self._members.get(member_id)
+        if health is None or health.beat is None:
+            return []
+        silent_ms = int((self._monotonic_s() - health.seen_at_s) * 1000)
+        return [(instance_id, holder, age_ms + silent_ms) for instance_id, holder, age_ms in health.beat.exposed]
+
     def forget(self, keep: Iterable[int]) -> None:
         """Drop members that are no more."""
         kept = set(keep)

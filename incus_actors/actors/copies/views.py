@@ -5,7 +5,7 @@ Owns the gathering; ha status (services/protection/status.py) and the warnings (
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Iterable, Mapping
 from typing import Any
 
 from msgspec import Struct, field
@@ -47,6 +47,10 @@ class Said(Struct):
         known = {int(concern) for concern in Concern}
         troubles = answer.get("troubles", ())
         self.troubles[owner] = {Concern(number): text for number, text in troubles if number in known}
+
+    def heard(self, exposed: Iterable[tuple[int, int, int]]) -> None:
+        """Take in what heartbeats have told (HeartbeatTable.exposed)."""
+        self.ages.update({(instance_id, member): age_ms / 1000 for instance_id, member, age_ms in exposed})
 
 
 def wanted_copies(record: InstanceRecord, server: Mapping[str, str]) -> int:

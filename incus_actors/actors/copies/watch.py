@@ -96,9 +96,8 @@ class ProtectionWatch:
         if not rows.instances:
             return {}
         me, status, said = self._host.member_id(), self._host.consensus().status(), Said()
-        for member, health in self._heartbeats.view().items():
-            exposed = () if health.beat is None else health.beat.exposed
-            said.take(member, {"copies": [(*row, "") for row in exposed], "unguarded": []})
+        for member in self._heartbeats.view():
+            said.heard(self._heartbeats.exposed(member))
         said.take(me, self.said())
         voters = min(len(found) for found in status.configuration.voter_sets())
         return {

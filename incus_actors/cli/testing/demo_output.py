@@ -153,8 +153,8 @@ class Story:
         self.facts["death"] = {"member": victim, "instances": to_builtins(survivors)}
         for one in survivors:
             self.console.print(
-                f"   {one.name} counts again on {one.went_to}, {one.away_s:.1f} s later; {one.lost} of its {one.counted} steps"
-                f" are lost, the last {one.lost_s:.1f} s"
+                f"   {one.name} counts again on {one.went_to}, {one.away_s:.1f} s later; the last {one.lost_s:.1f} s are lost,"
+                f" {one.lost} of its {one.counted} steps"
             )
         time.sleep(self.pause_s)
 

@@ -48,19 +48,20 @@ class ProtectionService:
     async def _ask(self, owner: int, said: Said) -> None:
         try:
             answer = await self._system.ref(PATH, owner).ask(Report(), deadline_s=ANSWER_S)
-        except ApiError:  # it is gone: what it has said last is still so
-            beat = self._heartbeats.last_beat(owner)
-            exposed = () if beat is None else beat.exposed
-            answer = {"copies": [(*row, "") for row in exposed], "unguarded": []}
-        said.take(owner, answer)
+        except ApiError:
+            said.heard(self._heartbeats.exposed(owner))
+        else:
+            said.take(owner, answer)
 
 
 def protection(host: Host, killed: Collection[str] = (), said: Said | None = None) -> dict[str, Any]:
     """Return every instance that is to have copies, or has some, with what happens when its member dies; `killed`: when all of these
-    members die together, only their instances. Raises NotFoundError for an unknown one."""
+    members die together, only their instances. "unprotected" are those that are to run and have not asked for copies: they stay down.
+    Raises NotFoundError for an unknown member."""
     said, database, status = said or Said(), host.database(), host.consensus().status()
     with database.snapshot() as moment:
         state, views = leases.state(moment), covered(moment, said, host.storage)
+        to_run = leases.to_run(moment)
     names = {facts.id: facts.name for facts in cluster.members(database)}
     unknown = sorted(set(killed) - set(names.values()))
     if unknown:
@@ -68,14 +69,15 @@ def protection(host: Host, killed: Collection[str] = (), said: Said | None = Non
     gone = {member for member, name in names.items() if name in killed}
     candidates = takeover_candidates(database, status)
     voters = [len(found) for found in status.configuration.voter_sets()]
+    concerned = {one: found for one, found in views.items() if not gone or found[0].node_id in gone}
+    targets: dict[int, int | None] = {}
+    for lost in [gone] if gone else [{member} for member in names]:  # who die together share the others
+        own = sorted(one for one, (record, _) in concerned.items() if record.node_id in lost)
+        bound = {one: state.instances[one].current if one in state.instances else () for one in own}
+        targets |= rehearse(bound, lost, candidates, said.ages)
     rows = []
-    for record, view in views.values():
-        if gone and record.node_id not in gone:
-            continue
-        standing = state.instances.get(record.id)
-        current = frozenset[int]() if standing is None else standing.current
-        target = rehearse({record.id: current}, gone or {record.node_id}, candidates, said.ages)[record.id]
-        troubles = said.troubles.get(record.node_id, {})
+    for record, view in concerned.values():
+        target, troubles = targets[record.id], said.troubles.get(record.node_id, {})
         rows.append(
             {
                 "name": record.name,
@@ -89,4 +91,10 @@ def protection(host: Host, killed: Collection[str] = (), said: Said | None = Non
             }
         )
     left = [len(found - gone) for found in status.configuration.voter_sets()]
-    return {"instances": rows, "quorum": all(2 * now > before for now, before in zip(left, voters, strict=True))}
+    unprotected = [
+        {"name": name, "project": project, "member": names[member]}
+        for one, project, name, member in to_run
+        if one not in views and (not gone or member in gone)
+    ]
+    quorum = all(2 * now > before for now, before in zip(left, voters, strict=True))
+    return {"instances": rows, "unprotected": unprotected, "quorum": quorum}

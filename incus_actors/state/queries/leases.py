@@ -146,3 +146,12 @@ def lost(db: Reader) -> frozenset[int]:
 def engaged(db: Reader, member_id: int) -> bool:
     """Return whether a member has ever bound an instance: from then on it asks its leases before it starts any."""
     return there(db) and db.scalar("SELECT 1 FROM ha_members WHERE node_id = ?", (member_id,)) is not None
+
+
+def to_run(db: Reader) -> list[tuple[int, str, str, int]]:
+    """Return (id, project, name, member) of the instances that were running when they were seen last, by project and name."""
+    sql = (
+        "SELECT i.id, p.name, i.name, i.node_id FROM instances i JOIN projects p ON p.id = i.project_id JOIN instances_config c"
+        " ON c.instance_id = i.id AND c.key = 'volatile.last_state.power' AND c.value = 'RUNNING' ORDER BY p.name, i.name"
+    )
+    return [(row[0], row[1], row[2], row[3]) for row in db.query(sql)]

@@ -64,6 +64,13 @@ def test_age_counts_from_the_last_beat(table, clocks):
     assert table.online(1, 1, 20)
 
 
+def test_copies_of_a_silent_member_lack_what_may_have_been_written_since(table, clocks):
+    assert table.exposed(2) == []
+    table.record(beat(exposed=((7, 3, 400),)), own_id=1)
+    clocks.advance(2.5)
+    assert table.exposed(2) == [(7, 3, 2900)]
+
+
 def test_a_member_never_heard_of_counts_from_our_start(table, clocks):
     clocks.advance(5)
     assert table.online(3, 1, 20)

@@ -11,6 +11,7 @@ from typing import Final
 from msgspec import Struct
 
 from incus_actors.domain.instances import is_root_disk
+from incus_actors.domain.leases.leases import TARGETS
 from incus_actors.domain.networks.nic_conflicts import ADDRESS_KEYS
 from incus_actors.errors import ForbiddenError, MemberError
 from incus_actors.model.config_values import is_true
@@ -152,6 +153,8 @@ def _check_key(name: str, project: Config, subject: Subject, key: str, value: st
             raise MemberError(f'Use of low-level config "{key}" {where} is forbidden')
         return
     problem = _value_problem(project, key, value) if container else ""
+    if key == TARGETS and not may_name_members(project) and any(not one.startswith("@") for one in items(value)):
+        problem = 'This project doesn\'t allow cluster member targeting: name groups ("@NAME")'
     if problem:
         raise MemberError(f'Invalid value "{value}" for config "{key}" {where}: {problem}')
 

@@ -24,6 +24,7 @@ WHERE = 'on container "c1" of project "p"'
 FORBIDDEN_CONFIG = [
     ("security.nesting", "true", f'Invalid value "true" for config "security.nesting" {WHERE}: Container nesting is'),
     ("security.privileged", "true", f'"security.privileged" {WHERE}: Privileged containers are forbidden'),
+    ("user.actors.ha.targets", "@eu, m2", f"{WHERE}: This project doesn't allow cluster member targeting"),
     ("raw.lxc", "x=y", f'Use of low-level config "raw.lxc" {WHERE} is forbidden'),
     ("linux.kernel_modules", "x", f'Use of low-level config "linux.kernel_modules" {WHERE} is forbidden'),
     ("boot.host_shutdown_timeout", "5", f'Use of low-level config "boot.host_shutdown_timeout" {WHERE} is forbidden'),

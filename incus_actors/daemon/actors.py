@@ -100,7 +100,7 @@ def upper_actors(
         *InstancePlans(host, shared.actors, beginnings).kinds(),
         *VolumePlans(host, shared.actors).kinds(),
         *EvacuationPlans(host, shared.actors, candidates, choose).kinds(),
-        *RecoveryPlans(host, beginnings).kinds(),
+        *RecoveryPlans(host, shared.actors, beginnings).kinds(),
     )
     leader_tools = LeaderTools(
         consensus=shared.consensus,

@@ -147,13 +147,23 @@ def in_turn(evacuees: Iterable[Evacuee]) -> list[list[Evacuee]]:
     return [list(together) for _, together in groupby(ordered, key=lambda one: one.priority)]
 
 
-def tie(devices: Mapping[str, Mapping[str, str]]) -> str:
-    """Return which device binds an instance to its member, as a text; "" if none does."""
+def host_bridges(devices: Mapping[str, Mapping[str, str]]) -> dict[str, str]:
+    """Return nic → bridge for the nics that are given a bridge by its name, such as one into the servers' own LAN."""
+    bridged = {
+        name: one for name, one in devices.items() if (one.get("type"), one.get("nictype")) == ("nic", "bridged")
+    }
+    return {name: nic["parent"] for name, nic in bridged.items() if nic.get("parent") and not nic.get("network")}
+
+
+def tie(devices: Mapping[str, Mapping[str, str]], *, bridges_there: bool = False) -> str:
+    """Return which device binds an instance to its member, as a text; "" if none does. `bridges_there`: it goes only to members that
+    have its `host_bridges`, as those with copies do."""
+    free = host_bridges(devices) if bridges_there else {}
     for name, device in sorted(devices.items()):
         kind = device.get("type")
         source = "" if is_root_disk(device) else device.get("source", "")
         own_disk = kind == "disk" and bool(source) and not source.startswith(_MADE_UP) and is_required(device)
-        parent = kind == "nic" and not device.get("network") and bool(device.get("parent"))
+        parent = kind == "nic" and not device.get("network") and bool(device.get("parent")) and name not in free
         if kind in _OF_THE_HOST or own_disk or parent:
             return f'Device "{name}" ties it to its member'
     return ""

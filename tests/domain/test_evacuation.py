@@ -198,3 +198,8 @@ def test_everyone_has_exactly_one_turn(wanted):
     turns = in_turn(wanted)
     assert sorted(id(one) for together in turns for one in together) == sorted(map(id, wanted))
     assert [together[0].priority for together in turns] == sorted({one.priority for one in wanted}, reverse=True)
+
+
+def test_a_bridge_of_the_host_ties_nothing_that_goes_only_where_there_is_one():
+    assert tie({"d": {"type": "nic", "nictype": "bridged", "parent": "br0"}}, bridges_there=True) == ""
+    assert tie({"d": {"type": "nic", "nictype": "physical", "parent": "eth1"}}, bridges_there=True) != ""

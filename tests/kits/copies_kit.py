@@ -254,7 +254,7 @@ class Protection:
         kinds = (
             *InstancePlans(host, actors, beginnings).kinds(),
             *VolumePlans(host, actors).kinds(),
-            *RecoveryPlans(host, beginnings).kinds(),
+            *RecoveryPlans(host, actors, beginnings).kinds(),
         )
         await actors.stop_child(PLANS_PATH)  # the machine's own knows no copies
         for spec in (

@@ -19,7 +19,17 @@ from incus_actors.actors.instances.copies import without_volumes
 from incus_actors.actors.plans.kinds import Kind, Step, Work
 from incus_actors.actors.runtime.ref import AskError
 from incus_actors.actors.runtime.system import ActorSystem
-from incus_actors.domain.evacuation import NOWHERE, SKIP, Evacuee, Way, destinations, in_turn, tie, way_out
+from incus_actors.domain.evacuation import (
+    NOWHERE,
+    SKIP,
+    Evacuee,
+    Way,
+    destinations,
+    host_bridges,
+    in_turn,
+    tie,
+    way_out,
+)
 from incus_actors.domain.instance_config import is_true, priority
 from incus_actors.domain.members import MemberState
 from incus_actors.domain.placement import Candidate
@@ -323,14 +333,16 @@ def evacuee(
         architecture=record.architecture,
         instance_type=record.type,
         priority=priority(config, order),
-        ties=tie(without_volumes(record.expanded_devices) if goes_along else record.expanded_devices),
+        ties=tie(
+            without_volumes(record.expanded_devices) if goes_along else record.expanded_devices, bridges_there=there
+        ),
         stateful=is_true(config.get("migration.stateful")),
         pools=frozenset({root} if root else ()),
         groups=frozenset(filter(None, config.get("volatile.cluster.group", "").split(","))),
         allowed=allowed_groups(rules),
         restricted=restricted(rules),
         copies=copies,
-        only_there=goes_along and not shared,
+        only_there=(goes_along and not shared) or (there and bool(host_bridges(record.expanded_devices))),
     )
 
 

@@ -9,6 +9,7 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import Final
 
+from incus_actors.actors.copies.failed_pools import watch_pools
 from incus_actors.actors.copies.holder import CopyHolder
 from incus_actors.actors.copies.losers import Losers
 from incus_actors.actors.copies.messages import PATH, Follow, Have, Holds, Newest, Report
@@ -56,6 +57,7 @@ class CopiesActor(Actor):
         self._sender.watch = self._watch
         self.context.run(self._sender.run(), name="copies: owner")
         self.context.run(self._holder.run(), name="copies: holder")
+        self.context.run(watch_pools(self._host, self.context.system, self._sender), name="copies: failed pools")
         self.context.run(self._losers.run(), name="copies: lost volumes")
         self.context.run(self._protection.run(), name="copies: protection")
 

@@ -17,6 +17,7 @@ from incus_actors.actors.copies.losers import Losers
 from incus_actors.actors.copies.messages import Follow, Have
 from incus_actors.actors.host import Host, pool_spec
 from incus_actors.actors.instances.arrivals import OpenDeparture
+from incus_actors.actors.instances.copies import lacking_bridge
 from incus_actors.actors.instances.disks import spec_of
 from incus_actors.domain.generations import key_of, newest, of, position, snapshot_name
 from incus_actors.domain.instance_config import is_true, start_priority
@@ -88,7 +89,8 @@ class CopyHolder:
         for instance_id, _ in message.instances:
             record = self._record(instance_id)
             own = [] if record is None else of(key_of(record.id, record.created_at), names)
-            found.append([refusals[instance_id]] if refusals[instance_id] else ["", *own])
+            refusal = refusals[instance_id] or ("" if record is None else await lacking_bridge(record))
+            found.append([refusal] if refusal else ["", *own])
         return found
 
     async def held(self, instance_id: int) -> str | None:

@@ -25,7 +25,7 @@ from incus_actors.clock import Moment, moment, raw_ms
 from incus_actors.domain.generations import Chain, Part, key_of, of
 from incus_actors.domain.leases.settings import aim_ms, too_seldom
 from incus_actors.drivers.storage.generations import Subject
-from incus_actors.drivers.storage.specs import PoolSpec
+from incus_actors.drivers.storage.specs import PoolSpec, VolumeSpec
 from incus_actors.errors import ApiError, MemberError
 from incus_actors.state.queries import config, leases
 from incus_actors.state.queries import instance_snapshots as snapshot_queries
@@ -63,6 +63,7 @@ class CopySender:
         self._lanes: dict[tuple[int, int], asyncio.Task[None]] = {}  #: (member, instance that goes alone, or 0)
         self._took_s = 0.0
         self._capturing = asyncio.Lock()
+        self.busy = asyncio.Event()  #: set while any instance here has copies
         self.watch: Callable[[int], None] = lambda _member: None
 
     # --- what others want to know ---------------------------------------------------------------------------
@@ -77,6 +78,10 @@ class CopySender:
         kept = self._kept.get(instance_id)
         follower = None if kept is None else kept.chain.followers.get(member)
         return "" if follower is None else follower.placed
+
+    def volumes(self) -> dict[int, VolumeSpec]:
+        """Return the volume of each instance that has copies."""
+        return {instance_id: kept.volume for instance_id, kept in self._kept.items()}
 
     def report(self) -> list[list[object]]:
         """Return (instance, member, age in ms or -1, what keeps it from following) of every copy of ours."""
@@ -154,9 +159,11 @@ class CopySender:
                 except ApiError as error:
                     _log.warning("copies can't follow: %s", error)
                 if not self._kept:
+                    self.busy.clear()
                     await self._changed.wait()
                     await asyncio.sleep(SETTLE_S)
                     continue
+                self.busy.set()
                 aim_s = min([LOOK_S, *(kept.aim_ms / 1000 for kept in self._kept.values())])
                 pause_s = max(aim_s - self._took_s, 2 * self._took_s) - (time.monotonic() - begin)
                 await asyncio.sleep(max(pause_s, 0.05))

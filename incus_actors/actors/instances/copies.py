@@ -14,12 +14,13 @@ from typing import Final, Protocol
 from incus_actors.actors.host import STORAGE_PATH, Host
 from incus_actors.actors.runtime.system import ActorSystem
 from incus_actors.actors.storage.messages import ActivateVolume
-from incus_actors.domain.evacuation import tie
+from incus_actors.domain.evacuation import host_bridges, tie
 from incus_actors.domain.instance_config import is_true
 from incus_actors.domain.instances import is_root_disk
 from incus_actors.domain.leases.leases import AUTO, MODE, OFF, SHARED
 from incus_actors.domain.leases.settings import heals
 from incus_actors.domain.project_rules import allowed_groups
+from incus_actors.drivers.networks import links
 from incus_actors.drivers.storage.base import StorageDriver
 from incus_actors.errors import MemberError
 from incus_actors.state.queries import cluster, projects
@@ -149,7 +150,16 @@ def tied(record: InstanceRecord, attached: Attached) -> str:
     """Return what keeps an instance, and what is `attached` to it, on its member, "" if nothing does."""
     if record.type != "container":
         return "Virtual machines have no copies yet"
-    return attached.hindrance or attached.uncopied or tie(without_volumes(record.expanded_devices))
+    return attached.hindrance or attached.uncopied or tie(without_volumes(record.expanded_devices), bridges_there=True)
+
+
+async def lacking_bridge(record: InstanceRecord) -> str:
+    """Return which bridge of the host an instance needs and this member lacks, as a text; "" if none."""
+    wanted = set(host_bridges(record.expanded_devices).values())
+    if wanted:
+        await links.look()
+        wanted -= {link.name for link in links.links()}
+    return f'it has no bridge "{min(wanted)}"' if wanted else ""
 
 
 def without_volumes(devices: Mapping[str, Mapping[str, str]]) -> dict[str, Mapping[str, str]]:

@@ -27,12 +27,8 @@ from incus_actors.consensus.commit import TransactionConflictError, commit
 from incus_actors.domain.leases.concerns import VOTERS
 from incus_actors.domain.leases.holder import (
     UNKNOWN,
-    Allow,
-    ExchangeToken,
     Holder,
-    Keep,
     Line,
-    MakeCurrent,
     NoLeaseError,
     Proposal,
 )
@@ -41,11 +37,9 @@ from incus_actors.domain.leases.settings import Settings, heals, settings
 from incus_actors.domain.members import MemberState
 from incus_actors.drivers.base import DriverError, RunStatus
 from incus_actors.errors import ApiError, OutcomeUnknownError, UnavailableError
-from incus_actors.model.transaction import Transaction
 from incus_actors.state.queries import cluster, config, leases
 from incus_actors.state.queries import instances as queries
 from incus_actors.state.queries.instances import InstanceRecord
-from incus_actors.state.transactions import leases as transactions
 from incus_actors.tasks import spawn
 
 _log = logging.getLogger(__name__)
@@ -237,7 +231,6 @@ class LeaseKeeper:
         holder = Holder(self._host.member_id(), lambda: secrets.token_hex(16))
         holder.certain = True
         self._rows = LeaseRows(self._host)
-        self._observe(holder)
         if self._guarded is not None:
             holder.lines.update(await self._guarded.find())
         self._holder = holder
@@ -245,7 +238,8 @@ class LeaseKeeper:
         while holder.me == self._host.member_id():
             self._changed.clear()
             self._due.clear()
-            if self._guarded is None or not (holder.engaged or self._own()):
+            self._observe(holder)
+            if self._guarded is None or (holder.idle and not self._own()):
                 await self._changed.wait()
                 await asyncio.sleep(LOOK_S)  # where nothing is bound, many changes cost one look
                 continue
@@ -353,7 +347,9 @@ class LeaseKeeper:
     async def _propose(self, holder: Holder, proposal: Proposal) -> None:
         """Propose once; what becomes of it is seen in the rows, too."""
         try:
-            outcome = await commit(self._host.consensus(), self._transaction(proposal), timeout_s=5.0)
+            outcome = await commit(
+                self._host.consensus(), self._rows.transaction(proposal, self._copies), timeout_s=5.0
+            )
             holder.decided(proposal, "applied", outcome.index)
         except OutcomeUnknownError:
             holder.decided(proposal, "unknown")
@@ -368,19 +364,6 @@ class LeaseKeeper:
         finally:
             self._under_way.discard(proposal)
             self._soon()
-
-    def _transaction(self, proposal: Proposal) -> Transaction:
-        me, now = self._host.member_id(), self._host.now()
-        match proposal:
-            case ExchangeToken(seen, new, longest_ms):
-                return transactions.exchange_token(me, seen, new, longest_ms)
-            case Allow(token, longest_ms):
-                return transactions.allow(me, token, longest_ms)
-            case MakeCurrent(instance_id, epoch, target, token):
-                placed = self._copies.placed(instance_id, target)
-                return transactions.make_current(instance_id, me, epoch, token, target, now, placed)
-            case Keep(instance_id, epoch, target):
-                return transactions.keep(instance_id, me, epoch, target, now)
 
     # --- what others have begun -----------------------------------------------------------------------------
 

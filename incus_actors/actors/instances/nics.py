@@ -30,6 +30,9 @@ from incus_actors.domain.networks.nics import (
 )
 from incus_actors.domain.project_rules import restricted
 from incus_actors.drivers.base import DriverError, NetworkInterface, RunStatus
+from incus_actors.drivers.lxc.config import nic_parent
+from incus_actors.drivers.lxc.nics import nics_of
+from incus_actors.drivers.networks import announcements
 from incus_actors.drivers.networks.dnsmasq import Lease
 from incus_actors.errors import ApiError, BadRequestError, UnavailableError
 from incus_actors.model.transaction import Guard, Transaction
@@ -40,6 +43,7 @@ from incus_actors.state.queries.instances import InstanceRecord
 from incus_actors.state.reader import Reader
 from incus_actors.state.transactions import instances as transactions
 from incus_actors.state.transactions.instances import InstanceChange
+from incus_actors.tasks import spawn
 
 _log = logging.getLogger(__name__)
 
@@ -274,6 +278,15 @@ async def networks_ready(host: Host, system: ActorSystem, record: InstanceRecord
         await system.ref(NETWORKS_PATH).ask(NicsReady(record), deadline_s=READY_S)
     except ApiError as error:
         raise DriverError(f"Failed start validation for device: {error}") from error
+
+
+def announce(host: Host, instance_id: int) -> None:
+    """Tell the switches, beside all other work, that an instance is behind this member now, if it runs. Raises ApiError."""
+    record = host.record(instance_id)
+    if _nics(record) and host.status(record) is RunStatus.RUNNING:
+        found = [nic for nic in nics_of(host.spec(record)).values() if nic["nictype"] in ("bridged", "macvlan")]
+        stations = [(nic_parent(nic), nic["hwaddr"]) for nic in found if "hwaddr" in nic]
+        spawn(announcements.announce(stations), name=f"announce {record.name}")
 
 
 def before_start(host: Host, record: InstanceRecord) -> InstanceRecord:

@@ -1,8 +1,8 @@
 """How an instance begins on the member that was given it (docs/ha.md 5).
 
-Owns Beginnings, which all such instances pass, and the plan "instance.recover" of those whose member was lost. That is begun by the leader
-together with the change of place (actors/cluster/takeover.py), which gives the instance to another member when this one doesn't begin; must
-never let the instance run before the rows say that it has begun here.
+Owns Beginnings, which all such instances pass, and two plans: "instance.recover" of those whose member was lost, begun by the leader together
+with the change of place (actors/cluster/takeover.py), and "instance.abandon" of those whose disk has failed (actors/copies/failed_pools.py).
+The leader chooses another member when this one doesn't begin. Must never let the instance run before the rows say that it has begun here.
 """
 
 from __future__ import annotations
@@ -14,20 +14,22 @@ import time
 from typing import Final
 
 from incus_actors.actors.host import Host, source_of
-from incus_actors.actors.instances.copies import Copies
+from incus_actors.actors.instances.copies import Copies, lacking_bridge
 from incus_actors.actors.instances.disks import spec_of
-from incus_actors.actors.instances.snapshot_plans import resume_instance
+from incus_actors.actors.instances.messages import Settle, Stop
+from incus_actors.actors.instances.nics import announce
+from incus_actors.actors.instances.snapshot_plans import ask_instance, resume_instance
 from incus_actors.actors.plans.kinds import Kind, Step, Work
 from incus_actors.actors.runtime.system import ActorSystem
 from incus_actors.consensus.commit import TransactionConflictError
 from incus_actors.drivers.base import RunStatus
-from incus_actors.errors import ApiError, NotFoundError
+from incus_actors.errors import ApiError, ConflictError, MemberError, NotFoundError
 from incus_actors.model.transaction import Transaction, joined
 from incus_actors.state.queries import instance_snapshots as snapshots
 from incus_actors.state.queries import leases as queries
 from incus_actors.state.queries import plans
 from incus_actors.state.queries import volumes as volume_queries
-from incus_actors.state.queries.attached import AttachedVolumes
+from incus_actors.state.queries.attached import AttachedVolumes, going
 from incus_actors.state.queries.instances import InstanceRecord
 from incus_actors.state.reader import Reader
 from incus_actors.state.transactions import instance_snapshots as snapshot_transactions
@@ -39,6 +41,8 @@ from incus_actors.state.transactions.plans import NewPlan
 _log = logging.getLogger(__name__)
 
 RECOVER: Final = "instance.recover"
+ABANDON: Final = "instance.abandon"
+FROM, TO = "from", "to"  #: details: the name of the member that had it; the id of the one that is to have it
 AGAIN_S: Final = (0.5, 2.0, 10.0)  #: until a start that has failed is tried again
 AT_ONCE: Final = (os.cpu_count() or 1) + 1  #: more only make the first one later, and the last one no sooner
 WAIT_S: Final = 2.0  #: whoever has waited for so long says that he is here: the leader would try another member
@@ -54,7 +58,7 @@ def begin_elsewhere(instance_id: int, target: int, came_from: str, now: str, giv
         claim="",
         step="",
         created_at=now,
-        details={"from": came_from},
+        details={FROM: came_from},
     )
     return plan_transactions.begin(plan, given)
 
@@ -82,7 +86,10 @@ class Beginnings:
             await self._take(instance_id)
             if not in_turn:
                 in_turn = await self._turn(None)
-            return await resume_instance(self._system, instance_id)
+            error = await resume_instance(self._system, instance_id)
+            if error is None:
+                announce(self._host, instance_id)
+            return error
         finally:
             if in_turn:
                 self._turns.release()
@@ -100,6 +107,10 @@ class Beginnings:
         if standing is None or not standing.given:
             return  # a life before this one has begun it, or it came in another way
         if standing.came_from != record.node_id:
+            if lacking := await lacking_bridge(
+                record
+            ):  # before it has begun: the leader can still choose another member
+                raise MemberError(f'"{self._host.location()}" can\'t run the instance: {lacking}')
             await self._end_earlier_life(record)
         began = time.monotonic()
         base = await self.copies.take(record)
@@ -150,20 +161,40 @@ class Beginnings:
 
 
 class RecoveryPlans:
-    """The plan, for instances that come to this member from one that is lost."""
+    """The plans of instances that go on from a copy which may lack their last second."""
 
-    def __init__(self, host: Host, beginnings: Beginnings) -> None:
+    def __init__(self, host: Host, system: ActorSystem, beginnings: Beginnings) -> None:
         self._host = host
+        self._system = system
         self._beginnings = beginnings
 
     def kinds(self) -> tuple[Kind, ...]:
-        """Return it for PlansActor. There is no way back: the instance is ours, or the leader gives it to somebody else."""
-        return (Kind(RECOVER, (Step("start", self._start, final=True),)),)
+        """Return them for PlansActor. From the start there is no way back: the instance is ours, or the leader gives it to somebody else."""
+        start = Step("start", self._start, final=True)
+        return Kind(RECOVER, (start,)), Kind(ABANDON, (Step("give", self._give, self._stay), start))
+
+    async def _give(self, work: Work) -> Transaction:
+        """Kill it here, and give it away. Nobody starts it in between: the plan has it to itself."""
+        host, target = self._host, int(work.details[TO])
+        await ask_instance(self._system, work.subject_id, Settle())  # a start that was under way has made it run by now
+        record, token = host.record(work.subject_id), host.leases.token()
+        standing = queries.standing(host.database(), record.id)
+        if not token or standing is None or target not in standing.current:
+            raise ConflictError("Its copy is not known to be current")
+        volumes = going(host.database(), record.id, target)
+        _log.warning("the disk of instance %s has failed: it goes to member %d", record.name, target)
+        if host.status(record) is not RunStatus.STOPPED:
+            await ask_instance(self._system, record.id, Stop(force=True, keep_power=True, by_plan=True))
+        work.turn = target
+        return transactions.give_up(record.id, record.node_id, target, standing.epoch, token, volumes)
+
+    async def _stay(self, work: Work) -> None:
+        await resume_instance(self._system, work.subject_id)
 
     async def _start(self, work: Work) -> None:
         """What fails is tried again: many may begin at once on a member that has just taken them over. A start that keeps failing is told,
         and leaves a stopped instance."""
-        came_from = work.details.get("from", "")
+        came_from = work.details.get(FROM, "")
         for pause_s in (*AGAIN_S, None):
             began = time.monotonic()
             error = await self._begin(work.subject_id, last=pause_s is None)

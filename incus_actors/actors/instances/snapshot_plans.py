@@ -56,6 +56,7 @@ EXCLUSIVE: Final = {
     "instance.move": "migrate",
     "instance.refresh": "copy",
     "instance.recover": "recover",
+    "instance.abandon": "recover",
 }
 
 

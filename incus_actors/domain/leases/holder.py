@@ -122,6 +122,14 @@ class Holder(Struct):
         return self.me in self._state.members
 
     @property
+    def idle(self) -> bool:
+        """Whether nothing here needs a proof of contact: no instance is bound or has a line, and nothing is to be put right."""
+        if not self.engaged:
+            return True
+        bound = any(found.owner == self.me and found.current for found in self._state.instances.values())
+        return self.settled and not (bound or self.lines or self._promised or self._state.member(self.me).lost)
+
+    @property
     def settled(self) -> bool:
         """Whether nothing that an earlier process, or we before an answer was lost, have proposed can still happen."""
         return self._state.member(self.me).token == self.token

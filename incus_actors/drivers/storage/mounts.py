@@ -7,6 +7,8 @@ must never unmount by force: data of others may be behind it.
 from __future__ import annotations
 
 import asyncio
+import errno
+import os
 import re
 from pathlib import Path
 
@@ -51,6 +53,15 @@ def parse(text: str) -> list[Mount]:
 def mounts() -> list[Mount]:
     """Return what is mounted in our namespace."""
     return parse(_MOUNTINFO.read_text())
+
+
+def has_failed(path: Path) -> bool:
+    """Return whether the file system of a path has turned read-only, as btrfs does at an error of its disk, or answers with such an error.
+    May wait for the disk."""
+    try:
+        return bool(os.statvfs(path).f_flag & os.ST_RDONLY)
+    except OSError as error:
+        return error.errno == errno.EIO
 
 
 def mounted_at(path: Path) -> Mount | None:

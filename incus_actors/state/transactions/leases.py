@@ -236,14 +236,26 @@ def give_willingly(
         )
         for member_id in (owner, target)
     ]
-    guards = (
+    statements = _give(instance_id, owner, target, epoch, volumes, came_from=owner)
+    return Transaction((*statements, *copies), _may_give(instance_id, owner, target, epoch, token), _MOVED)
+
+
+def give_up(
+    instance_id: int, owner: int, target: int, epoch: int, token: str, volumes: Sequence[int] = ()
+) -> Transaction:
+    """Return that the owner, who has killed the instance because its disk has failed, gives it to `target`, whose copy is current.
+    Conflicts MINE, TOKEN, "copy", "placement", "pool"."""
+    guards = (*_may_give(instance_id, owner, target, epoch, token), _is_current(instance_id, target))
+    return Transaction(_give(instance_id, owner, target, epoch, volumes, came_from=owner), guards, _MOVED)
+
+
+def _may_give(instance_id: int, owner: int, target: int, epoch: int, token: str) -> tuple[Guard, ...]:
+    return (
         _stands(instance_id, owner, epoch),
         _token_is(owner, token),
         _may_have(target),
         _has_pool(instance_id, owner, target),
     )
-    statements = _give(instance_id, owner, target, epoch, volumes, came_from=owner)
-    return Transaction((*statements, *copies), guards, _MOVED)
 
 
 _MOVED: Final = (TOPIC, "instances", "volumes", "storage")

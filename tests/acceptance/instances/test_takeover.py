@@ -1,22 +1,43 @@
-"""A server is cut off, stopped, and dies with everything on it: its instance counts on elsewhere from a copy on another local disk, and never
+"""A server is cut off, stopped, dies with everything on it, and loses its disk: its instance counts on elsewhere from a copy on another local disk, and never
 in two places at once."""
 
 from __future__ import annotations
 
 import shutil
 import signal
+import socket
+import subprocess
 from collections.abc import Iterator
+from functools import partial
 from itertools import pairwise
 from pathlib import Path
 
 import pytest
 
+from incus_actors.drivers.networks.announcements import RARP
 from incus_actors.testing.lab.cluster import LabCluster, wait_for
 from incus_actors.testing.lab.counting import RC, copied, lives, power_cut
 
+HWADDR = "00:16:3e:00:00:42"
+
 
 @pytest.fixture
-def counting(cluster: LabCluster, image: str, incus_on, tmp_path: Path) -> Iterator[None]:
+def lan(cluster: LabCluster) -> None:
+    """A bridge of each member, into the network between them; they go with their namespaces."""
+    network = cluster.network
+    assert network is not None
+    for number in range(1, len(cluster.members) + 1):
+        inside, outside = network.namespace(number), f"{network.prefix}l{number}"
+        for command in (
+            f"link add {outside} master {network.bridge} up type veth peer name uplink netns {inside}",
+            f"-n {inside} link add lan up type bridge",
+            f"-n {inside} link set uplink master lan up",
+        ):
+            subprocess.run(["ip", *command.split()], check=True)
+
+
+@pytest.fixture
+def counting(cluster: LabCluster, lan: None, image: str, incus_on, tmp_path: Path) -> Iterator[None]:
     """An instance on m2 that counts, in a pool on its own disk, and notes on an attached volume each time that it begins."""
     if shutil.which("mkfs.btrfs", path="/usr/sbin:/sbin:/usr/bin:/bin") is None:
         pytest.skip("needs btrfs-progs")
@@ -27,6 +48,7 @@ def counting(cluster: LabCluster, image: str, incus_on, tmp_path: Path) -> Itera
     incus("init", image, "v1", "--target", "m2", "--storage", "near", "-c", "user.actors.ha=auto")
     incus("storage", "volume", "create", "near", "data", "--target", "m2")
     incus("config", "device", "add", "v1", "data", "disk", "pool=near", "source=data", "path=/data")
+    incus("config", "device", "add", "v1", "lan", "nic", "nictype=bridged", "parent=lan", f"hwaddr={HWADDR}")
     (tmp_path / "rc").write_text(RC + 'echo "$life" >> /data/begun\n')
     incus("file", "push", "--mode", "0755", str(tmp_path / "rc"), "v1/etc/rc")
     incus("start", "v1")
@@ -40,8 +62,25 @@ def counting(cluster: LabCluster, image: str, incus_on, tmp_path: Path) -> Itera
     incus("storage", "delete", "near")
 
 
+@pytest.fixture
+def switch(cluster: LabCluster) -> Iterator[socket.socket]:
+    """Hears the announcements that reach the bridge between the members."""
+    assert cluster.network is not None
+    with socket.socket(socket.AF_PACKET, socket.SOCK_RAW) as heard:
+        heard.bind((cluster.network.bridge, RARP))
+        heard.settimeout(60)
+        yield heard
+
+
+def remounted(pool: Path, how: str) -> bool:
+    """Return whether the kernel did it: not while somebody has a file open for writing."""
+    return subprocess.run(["mount", "-o", f"remount,{how}", pool], check=False, capture_output=True).returncode == 0
+
+
 @pytest.mark.timeout(300)
-def test_an_instance_outlives_its_server(cluster: LabCluster, image: str, counting: None, incus_on) -> None:
+def test_an_instance_outlives_its_server(
+    cluster: LabCluster, image: str, counting: None, switch: socket.socket, incus_on
+) -> None:
     assert cluster.network is not None
     assert cluster.directory is not None
 
@@ -61,11 +100,14 @@ def test_an_instance_outlives_its_server(cluster: LabCluster, image: str, counti
         return any(len(lives(member, "v1")) == begun + 1 for member in cluster.members if member is not broken)
 
     begun = 1
-    for how in ("cut", "stopped", "dead"):
+    for how in ("cut", "stopped", "dead", "without a disk"):
         name = wait_for(protected, f"protection before a server is {how}", timeout_s=60)
         broken = next(member for member in cluster.members if member.name == name)
         number = cluster.members.index(broken) + 1
+        pool = broken.directory / "storage-pools/near"
         match how:
+            case "without a disk":  # what btrfs does at an error
+                wait_for(partial(remounted, pool, "ro"), "a pool that takes nothing more", timeout_s=60)
             case "cut":
                 cluster.network.cut(number)
             case "stopped":
@@ -73,7 +115,10 @@ def test_an_instance_outlives_its_server(cluster: LabCluster, image: str, counti
             case _:
                 power_cut(broken)
         wait_for(elsewhere, f"the instance runs though {name} is {how}", timeout_s=60)
+        assert {switch.recv(100)[6:12].hex(":") for _ in range(3)} == {HWADDR}, "the switch is told where it is now"
         match how:
+            case "without a disk":
+                assert remounted(pool, "rw")
             case "cut":
                 cluster.network.heal(number)
             case "stopped":
@@ -88,13 +133,13 @@ def test_an_instance_outlives_its_server(cluster: LabCluster, image: str, counti
     for member in cluster.members:
         for life, moments in lives(member, "v1").items():
             whole.setdefault(life, []).extend(moments)
-    assert len(whole) == 4
+    assert len(whole) == 5
     times = sorted((min(moments), max(moments)) for moments in whole.values())
     for (_, end), (begin, _) in pairwise(times):
         assert end < begin, "two lives counted at the same time"
     incus = incus_on(cluster.members[0])
     current = incus("exec", "v1", "--", "cat", "/counted").split("\n")
-    assert len({line.partition(" ")[0] for line in current if line}) == 4, "each life went on from the one before"
+    assert len({line.partition(" ")[0] for line in current if line}) == 5, "each life went on from the one before"
     assert set(incus("exec", "v1", "--", "cat", "/data/begun").split()) == set(whole), "and so did its volume"
 
     def moves_to_its_copy() -> bool:
@@ -119,9 +164,15 @@ def test_an_instance_outlives_its_server(cluster: LabCluster, image: str, counti
     )
     assert incus("exec", "d1", "--", "echo", "goes on") == "goes on\n"
 
-    def why() -> str:
+    def why(name: str) -> str:
         rows = cluster.members[0].client.get("/internal/ha")["instances"]
-        return next(row["reason"] for row in rows if row["name"] == "d1")
+        return next(row["reason"] for row in rows if row["name"] == name)
 
-    wait_for(lambda: "follow every 60 s" in why(), "the reason why nobody would go on with it by himself")
-    incus("delete", "--force", "d1")
+    wait_for(lambda: "follow every 60 s" in why("d1"), "the reason why nobody would go on with it by himself")
+    subprocess.run(["ip", "-n", cluster.network.namespace(1), "link", "add", "mine", "type", "bridge"], check=True)
+    incus("init", image, "b1", "--target", "m1", "--storage", "near", "--network", "mine", "-c", "user.actors.ha=auto")
+    wait_for(lambda: 'it has no bridge "mine"' in why("b1"), "the reason why nobody else could run it", timeout_s=60)
+    incus("launch", image, "u1", "--target", "m1")
+    rehearsed = cluster.members[1].client.get("/internal/ha?kill=m1")
+    assert rehearsed["unprotected"] == [{"name": "u1", "project": "default", "member": "m1"}]
+    incus("delete", "--force", "d1", "b1", "u1")

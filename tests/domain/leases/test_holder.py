@@ -84,3 +84,14 @@ def test_what_was_asked_before_leases_became_shorter_is_good_for_no_longer_one_a
     one.proven(one.ticket(), 7, NOW.plus(20))
     one.observe(LeaseState(state.instances, {1: MemberStanding("t", 2_000)}), 7)
     assert one.changes() == {7: NOW.plus(2_020)}
+
+
+def test_a_member_asks_for_no_proofs_once_nothing_is_bound_any_more():
+    one = holder(rows(2))
+    assert not one.idle
+    one.observe(rows(), 6)
+    assert one.idle
+    one.observe(LeaseState(members={1: MemberStanding("t", lost=True)}), 7)
+    assert not one.idle, "it is taken back only when it asks"
+    one.observe(LeaseState(members={1: MemberStanding("of the daemon before")}), 8)
+    assert not one.idle

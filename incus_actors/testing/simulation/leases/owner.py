@@ -119,7 +119,7 @@ class Daemon:
     def ask(self) -> None:
         """Ask for a proof of contact: six times per lease, if the guard has answered."""
         self.box.main(self.world.lease_ms * 1_000 // ASKS, self.ask)
-        if self.telling or not (self.holder.engaged or self.world.binding):
+        if self.telling or (self.holder.idle and not self.world.binding):
             return
         world, ticket, asked = self.world, self.holder.ticket(), self.box.moment()
         world.requests += 1

@@ -21,19 +21,26 @@ from incus_actors.testing.lab.counting import RC, copied, lives, power_cut
 HWADDR = "00:16:3e:00:00:42"
 
 
+def ip(command: str) -> None:
+    subprocess.run(["ip", *command.split()], check=True)
+
+
 @pytest.fixture
-def lan(cluster: LabCluster) -> None:
-    """A bridge of each member, into the network between them; they go with their namespaces."""
+def lan(cluster: LabCluster) -> Iterator[None]:
+    """A bridge of each member, into the network between them, and one that only m1 has."""
     network = cluster.network
     assert network is not None
-    for number in range(1, len(cluster.members) + 1):
-        inside, outside = network.namespace(number), f"{network.prefix}l{number}"
-        for command in (
-            f"link add {outside} master {network.bridge} up type veth peer name uplink netns {inside}",
-            f"-n {inside} link add lan up type bridge",
-            f"-n {inside} link set uplink master lan up",
-        ):
-            subprocess.run(["ip", *command.split()], check=True)
+    namespaces = [network.namespace(number + 1) for number in range(len(cluster.members))]
+    for inside in namespaces:
+        ip(f"link add {inside}l master {network.bridge} up type veth peer name uplink netns {inside}")
+        ip(f"-n {inside} link add lan up type bridge")
+        ip(f"-n {inside} link set uplink master lan up")
+    ip(f"-n {namespaces[0]} link add mine type bridge")
+    yield
+    ip(f"-n {namespaces[0]} link del mine")
+    for inside in namespaces:
+        ip(f"-n {inside} link del uplink")
+        ip(f"-n {inside} link del lan")
 
 
 @pytest.fixture
@@ -169,7 +176,6 @@ def test_an_instance_outlives_its_server(
         return next(row["reason"] for row in rows if row["name"] == name)
 
     wait_for(lambda: "follow every 60 s" in why("d1"), "the reason why nobody would go on with it by himself")
-    subprocess.run(["ip", "-n", cluster.network.namespace(1), "link", "add", "mine", "type", "bridge"], check=True)
     incus("init", image, "b1", "--target", "m1", "--storage", "near", "--network", "mine", "-c", "user.actors.ha=auto")
     wait_for(lambda: 'it has no bridge "mine"' in why("b1"), "the reason why nobody else could run it", timeout_s=60)
     incus("launch", image, "u1", "--target", "m1")

@@ -194,7 +194,7 @@ async def reader_of(pipe: BinaryIO) -> AsyncIterator[asyncio.StreamReader]:
 async def written_to(pipe: BinaryIO) -> AsyncGenerator[bytes, None]:
     """Yield what comes out of a pipe, to its end. Programs write a few KiB at a time: they are given a moment, or each of these would wake
     us."""
-    descriptor, pause_s = pipe.fileno(), _GATHER_S
+    descriptor, pause_s = pipe.fileno(), _first_pause_s(pipe)
     os.set_blocking(descriptor, False)
     while True:
         try:
@@ -209,9 +209,14 @@ async def written_to(pipe: BinaryIO) -> AsyncGenerator[bytes, None]:
         await asyncio.sleep(0 if len(chunk) == CHUNK_BYTES else pause_s)
 
 
+def _first_pause_s(pipe: BinaryIO) -> float:
+    """Return how long to let a program work at first. Not at all with a small pipe: it would stand still for most of each pause."""
+    return _GATHER_S if fcntl.fcntl(pipe, fcntl.F_GETPIPE_SZ) >= CHUNK_BYTES else 0
+
+
 def _longer(pause_s: float, moved_bytes: int) -> float:
     """Return how long to let a program work after a pause in which it has moved so much: a slow one longer, so that it wakes us less often."""
-    return min(pause_s * _SLOWER, _GATHER_S_MAX) if moved_bytes < CHUNK_BYTES // 2 else _GATHER_S
+    return min(pause_s * _SLOWER, _GATHER_S_MAX) if moved_bytes < CHUNK_BYTES // 2 else min(pause_s, _GATHER_S)
 
 
 async def output_of(
@@ -295,7 +300,7 @@ async def _feed_all(
 async def _pour(chunks: AsyncIterator[bytes], pipe: BinaryIO) -> None:
     """Write everything into a pipe and close it. Who reads it may end early: his exit code says why."""
     with pipe:
-        descriptor, pause_s, moved = pipe.fileno(), _GATHER_S, CHUNK_BYTES
+        descriptor, pause_s, moved = pipe.fileno(), _first_pause_s(pipe), CHUNK_BYTES
         os.set_blocking(descriptor, False)
         async for chunk in chunks:
             rest = memoryview(chunk)

@@ -142,3 +142,12 @@ os.write(1, str(os.getuid()).encode())
         child.stdin.write(b"\n")
         child.stdin.close()
         assert int(child.stdout.read()) == user
+
+
+async def test_nobody_pauses_at_a_small_pipe(monkeypatch: pytest.MonkeyPatch) -> None:
+    """It is full at once: with a pause after each 64 KiB a move of 100 MB took 27 s."""
+    pauses, sleep = [], asyncio.sleep
+    monkeypatch.setattr(asyncio, "sleep", lambda seconds: pauses.append(seconds) or sleep(0))
+    with subprocess.Popen(["head", "-c", "1000000", "/dev/zero"], stdout=subprocess.PIPE) as child:
+        assert sum([len(chunk) async for chunk in commands.written_to(child.stdout)]) == 1_000_000
+    assert set(pauses) == {0}

@@ -218,7 +218,7 @@ def _settled(directory: Path, names: Collection[str]) -> set[str]:
 
 async def sent(path: Path, before: Path | None, threads: ThreadPoolExecutor) -> AsyncGenerator[bytes, None]:
     """Yield a read-only subvolume as btrfs sends it: its difference to `before`, None: all of it. Raises DriverError, at the end too."""
-    reading, writing = os.pipe()
+    reading, writing = commands.roomy_pipe()
     with os.fdopen(reading, "rb", 0) as ours:
         theirs = os.fdopen(writing, "wb", 0)
         sending = asyncio.get_running_loop().run_in_executor(threads, _send, path, before, theirs)

@@ -17,6 +17,7 @@ from incus_actors.drivers.rsync import Wire
 from incus_actors.errors import MemberError, MemberUnreachableError
 from incus_actors.gateway.forwarding import NOT_READY
 from incus_actors.gateway.wires import WebSocketWire
+from incus_actors.memory import streaming
 from incus_actors.services.storage.streams import StreamRequest
 
 if TYPE_CHECKING:
@@ -48,11 +49,14 @@ class MemberVolumes:
         url = self._forwarder.url(member_id, f"{STREAM_PATH.format(id=request.volume_id)}?{query}")
         timeout = aiohttp.ClientTimeout(total=None, sock_connect=3, sock_read=SILENCE_S)
         try:
-            async with self._forwarder.session().get(url, ssl=self._forwarder.tls(), timeout=timeout) as response:
+            async with self._forwarder.session().get(
+                url, ssl=self._forwarder.tls(), timeout=timeout, read_bufsize=_CHUNK_BYTES
+            ) as response:
                 if response.status != 200:
                     text = (await response.content.read(300)).decode(errors="replace")
                     raise MemberError(f"Member {member_id} answered {response.status}: {text}")
-                yield _reported(response.content.iter_chunked(_CHUNK_BYTES), member_id)
+                with streaming():
+                    yield _reported(response.content.iter_chunked(_CHUNK_BYTES), member_id)
         except (aiohttp.ClientConnectorError, aiohttp.ServerTimeoutError, TimeoutError) as error:
             reason = self._forwarder.offline(member_id)
             raise MemberUnreachableError(f"{NOT_READY}: {reason}" if reason else NOT_READY) from error

@@ -13,6 +13,7 @@ from pathlib import Path
 from aiohttp import web
 
 from incus_actors.gateway.image_transfer import write_file
+from incus_actors.memory import streaming
 
 BYTES = "application/octet-stream"
 CHUNK_BYTES = 256 << 10  #: of what comes in
@@ -25,8 +26,9 @@ async def send_chunks(request: web.Request, chunks: AsyncGenerator[bytes, None])
         first = await anext(chunks)  # most of what can go wrong has done so by then, and gets an answer
         await response.prepare(request)
         await response.write(first)
-        async for chunk in chunks:
-            await response.write(chunk)
+        with streaming():
+            async for chunk in chunks:
+                await response.write(chunk)
     await response.write_eof()
     return response
 

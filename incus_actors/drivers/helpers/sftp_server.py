@@ -45,8 +45,8 @@ def text(value: bytes) -> bytes:
 class Fields:
     """Takes a packet apart. Raises ProtocolError where it is too short."""
 
-    def __init__(self, body: bytes) -> None:
-        self._body = body
+    def __init__(self, body: bytes | memoryview) -> None:
+        self._body = memoryview(body)
         self._at = 0
 
     def number(self, size: int = 4) -> int:
@@ -55,6 +55,10 @@ class Fields:
 
     def string(self) -> bytes:
         """Return a string."""
+        return bytes(self.view())
+
+    def view(self) -> memoryview:
+        """Return a string without a copy of it: it is there until the next packet is read."""
         at = self._at + 4  # written out: every packet has one or two
         end = at + int.from_bytes(self._body[at - 4 : at], "big")
         if end > len(self._body):
@@ -80,7 +84,7 @@ class Fields:
                 self.string(), self.string()
         return found
 
-    def _take(self, size: int) -> bytes:
+    def _take(self, size: int) -> memoryview:
         self._at += size
         if self._at > len(self._body):
             raise ProtocolError("a packet is too short")
@@ -179,14 +183,14 @@ class Server:
             EXTENDED: (self._extended, b"extended"),
         }
 
-    def answer(self, packet: bytes) -> bytes:
+    def answer(self, packet: bytes | memoryview) -> bytes:
         """Return the answer to one packet (without its length), with its length. Raises ProtocolError."""
         if packet[:1] == bytes([INIT]):
             known = b"".join(text(name) + text(version) for name, version in EXTENSIONS)
             return text(bytes([VERSION]) + (3).to_bytes(4, "big") + known)
         if len(packet) < 5:
             raise ProtocolError("a packet is too short")
-        kind, number = packet[0], packet[1:5]
+        kind, number = packet[0], bytes(packet[1:5])
         if kind not in self._verbs:
             return status(number, UNSUPPORTED, b"operation unsupported")
         verb, name = self._verbs[kind]
@@ -245,7 +249,7 @@ class Server:
         return bytes([DATA]) + text(data)
 
     def _write(self, fields: Fields) -> None:
-        descriptor, offset, data = self._file(fields), fields.number(8), fields.string()
+        descriptor, offset, data = self._file(fields), fields.number(8), fields.view()
         while data:
             written = os.pwrite(descriptor, data, offset)
             data, offset = data[written:], offset + written
@@ -356,24 +360,24 @@ def reason(error: Exception, verb: bytes) -> tuple[int, bytes]:
 def serve(connection, *, one_owner: bool = False) -> None:  # type: ignore[no-untyped-def]
     """Answer until the client leaves. Raises ProtocolError, ConnectionError."""
     server = Server(one_owner=one_owner)
-    waiting = bytearray()
-    while received := connection.recv(PACKET_BYTES_MAX):
-        if not waiting and int.from_bytes(received[:4], "big") + 4 == len(received) > 4:
-            connection.sendall(server.answer(received[4:]))  # one question at a time, as for many small files
-            continue
-        waiting += received
-        at, answers = 0, []
-        while len(waiting) - at >= 4:
-            size = int.from_bytes(waiting[at : at + 4], "big")
+    # One buffer for all packets: memory that is taken anew for each costs more than writing it to the file.
+    buffer, begin, end = memoryview(bytearray(2 * (4 + PACKET_BYTES_MAX))), 0, 0
+    while received := connection.recv_into(buffer[end:]):
+        end += received
+        answers = []
+        while end - begin >= 4:
+            size = int.from_bytes(buffer[begin : begin + 4], "big")
             if not 0 < size <= PACKET_BYTES_MAX:
                 raise ProtocolError(f"a packet of {size} bytes")
-            if len(waiting) - at < 4 + size:
+            if end - begin < 4 + size:
                 break
-            answers.append(server.answer(bytes(waiting[at + 4 : at + 4 + size])))
-            at += 4 + size
+            answers.append(server.answer(buffer[begin + 4 : begin + 4 + size]))
+            begin += 4 + size
             if sum(map(len, answers)) > PACKET_BYTES_MAX:  # a client may ask for more than it reads
                 connection.sendall(b"".join(answers))
                 answers = []
-        del waiting[:at]
         if answers:
             connection.sendall(b"".join(answers))
+        if begin:
+            buffer[: end - begin] = buffer[begin:end]
+            begin, end = 0, end - begin

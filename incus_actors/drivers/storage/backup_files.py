@@ -69,6 +69,8 @@ def compressor(algorithm: str) -> list[str] | None:
     if program not in _COMPRESSORS:
         raise BadRequestError(f'Compression algorithm "{program}" isn\'t currently supported')
     command = _COMPRESSORS[program]
+    if program == "gzip" and commands.which("pigz") is not None:
+        command = _COMPRESSORS["pigz"]  # the same format, on all cores
     if commands.which(command[0]) is None:
         raise BadRequestError(f'Compression algorithm "{program}" isn\'t supported on this system')
     return [*command, *([level] if level else []), "-c"]

@@ -5,16 +5,26 @@ What is asked for is mostly possible, so that it gets past the first check; then
 
 from __future__ import annotations
 
+import asyncio
+import contextlib
 import json
 import logging
 import random
+import re
 import string
 import struct
+from pathlib import Path
 from typing import Any
 from urllib.parse import quote
 
+import aiohttp
 import msgspec
 import pytest
+
+from incus_actors.model import instances as shapes
+from incus_actors.services.instances.metadata import Metadata, MetadataPatch
+from incus_actors.services.instances.rebuild import RebuildPost
+from incus_actors.tasks import spawn
 
 NASTY = (
     "", " ", "\0", "a/b", "..", "../../etc/passwd", "/", "-", "-x", "é", "\U0001f4a5", "a\nb", "a\r\nX: y", "x" * 300,
@@ -27,14 +37,44 @@ WORDS = (
     "/etc", "/etc/content", "image", "copy", "migration", "backup", "start", "stop", "restart", "freeze", "unfreeze",
     "10MiB", "1d", "@daily", "x86_64", "container", "virtual-machine", "user.x", "limits.memory", "limits.cpu",
     "boot.autostart", "raw.lxc", "raw.idmap", "security.privileged", "environment.A", "gzip", "none", "pool", "path",
-    "source", "type", "size", "bridged", "parent", "c1/s0", "console", "vga", "pull", "push",
+    "source", "type", "size", "bridged", "parent", "c1/s0", "console", "vga", "pull", "push", "m1", "m2", "m3",
+)  # fmt: skip
+NAMES = {
+    "name": ("c1", "c2", "c3", "new"),
+    "snapshot": ("s0", "s1"),
+    "backup": ("b0", "b1"),
+    "file": ("lxc.log", "exec_x.stdout"),
+    "fingerprint": ("tiny",),
+    "id": ("00000000-0000-4000-8000-000100000000",),
+}
+BODIES: dict[tuple[str, str], type] = {
+    ("POST", "/1.0/instances"): shapes.InstancesPost,
+    ("PUT", "/1.0/instances"): shapes.InstancesPut,
+    ("PUT", "/1.0/instances/{name}"): shapes.InstancePut,
+    ("PATCH", "/1.0/instances/{name}"): shapes.InstancePatch,
+    ("POST", "/1.0/instances/{name}"): shapes.InstancePost,
+    ("PUT", "/1.0/instances/{name}/state"): shapes.InstanceStatePut,
+    ("POST", "/1.0/instances/{name}/exec"): shapes.InstanceExecPost,
+    ("POST", "/1.0/instances/{name}/rebuild"): RebuildPost,
+    ("POST", "/1.0/instances/{name}/snapshots"): shapes.InstanceSnapshotsPost,
+    ("POST", "/1.0/instances/{name}/snapshots/{snapshot}"): shapes.InstanceSnapshotPost,
+    ("PUT", "/1.0/instances/{name}/snapshots/{snapshot}"): shapes.InstanceSnapshotPut,
+    ("PATCH", "/1.0/instances/{name}/snapshots/{snapshot}"): shapes.InstanceSnapshotPut,
+    ("POST", "/1.0/instances/{name}/backups"): shapes.InstanceBackupsPost,
+    ("PUT", "/1.0/instances/{name}/metadata"): Metadata,
+    ("PATCH", "/1.0/instances/{name}/metadata"): MetadataPatch,
+}
+QUERY = ("project", "target", "recursion", "filter", "all-projects", "path", "type", "secret", "force")
+HEADERS = (
+    "X-Incus-uid", "X-Incus-gid", "X-Incus-mode", "X-Incus-type", "X-Incus-write", "X-Incus-name", "X-Incus-pool",
+    "If-Match", "Content-Type", "Range",
 )  # fmt: skip
 
 
 class Fuzz:
     """Draws from one seed."""
 
-    def __init__(self, seed: int) -> None:
+    def __init__(self, seed: int | str) -> None:
         self.rng = random.Random(seed)
 
     def chance(self, part: float) -> bool:
@@ -121,6 +161,15 @@ class Fuzz:
         ]
         return f"?{'&'.join(pairs)}" if pairs else ""
 
+    def request(self, method: str, pattern: str) -> tuple[str, dict[str, str], bytes | None]:
+        """Path, headers and body of a request to a route."""
+        path = self.path(pattern, NAMES) + self.query(QUERY)
+        headers = {name: re.sub(r"[^\x20-\x7e]", "?", self.text()) for name in HEADERS if self.chance(0.05)}
+        body = self.encoded(BODIES.get((method, pattern))) if method not in ("GET", "HEAD") else None
+        if pattern == "/1.0/instances" and method == "POST" and self.chance(0.1):
+            headers["Content-Type"], body = "application/octet-stream", self.data(5000)
+        return path, headers, body
+
     def data(self, most: int = 200) -> bytes:
         return self.rng.randbytes(self.rng.randrange(most))
 
@@ -146,6 +195,67 @@ class Fuzz:
                 return struct.pack(">I", self.rng.choice((0, 1, 2, 3, 0x1A, 15, 0x80000000, 0xFFFFFFFF)))
             case _:
                 return struct.pack(">Q", self.rng.choice((0, 1, 4096, 1 << 20, 1 << 62, (1 << 64) - 1)))
+
+
+async def talk(session: aiohttp.ClientSession, fuzz: Fuzz, operation: dict[str, Any]) -> None:
+    """Connect the sockets of an operation in any order, say nonsense, and leave."""
+    names = list(operation["metadata"]["fds"])
+    fuzz.rng.shuffle(names)
+    url = f"/1.0/operations/{operation['id']}/websocket"
+    sockets = []
+    for name in names:
+        if fuzz.chance(0.05):
+            with pytest.raises(aiohttp.WSServerHandshakeError):
+                await session.ws_connect(url, params={"secret": fuzz.rng.choice(("", "x", "é"))})
+        given = {"secret": operation["metadata"]["fds"][name]}
+        sockets.append(await session.ws_connect(url, params=given, timeout=aiohttp.ClientWSTimeout(ws_close=0.1)))
+    for _ in range(fuzz.rng.randrange(20)):
+        socket = fuzz.rng.choice(sockets)
+        with contextlib.suppress(ConnectionError):
+            match fuzz.rng.randrange(5):
+                case 0:
+                    await socket.send_bytes(fuzz.data())
+                case 1:
+                    await socket.send_str(
+                        fuzz.rng.choice(('{"command":"signal","signal":70}', "{", "[]", "null", *NASTY[:8]))
+                    )
+                case 2:
+                    size = {"width": fuzz.rng.choice(("0", "-1", "x", "99999999")), "height": "5"}
+                    await socket.send_json({"command": "window-resize", "args": size})
+                case 3:
+                    await socket.ping(fuzz.data(100))
+                case _:
+                    await socket.send_bytes(b"")
+    for socket in sockets:
+        await socket.close()
+
+
+async def sftp(socket: Path, instance: str, fuzz: Fuzz, outside: Path) -> bool:
+    """Send packets until the helper hangs up; some name `outside`, a file of the host. Return False if the member had no quorum."""
+    paths = (b"/etc", b"/etc/content", b"/", b"..", b"/way out", b"/new", b"", bytes(outside), b"/x" * 3000, b"/\0")
+    reader, writer = await asyncio.open_unix_connection(socket)
+    with contextlib.closing(writer):
+        upgrade = "Host: x\r\nConnection: Upgrade\r\nUpgrade: sftp"
+        writer.write(f"GET /1.0/instances/{instance}/sftp HTTP/1.1\r\n{upgrade}\r\n\r\n".encode())
+        answer = await reader.readuntil(b"\r\n\r\n")
+        if b" 503 " in answer:  # a member that hardly gets the processor loses its leadership for a moment
+            await asyncio.sleep(1)
+            return False
+        assert b" 101 " in answer, answer + await reader.read(1000)
+        reading = spawn(_all_of(reader), name="what SFTP answers")
+        with contextlib.suppress(ConnectionError):
+            for _ in range(300):
+                writer.write(fuzz.packet(paths))
+                await writer.drain()
+            writer.write_eof()
+        async with asyncio.timeout(30):
+            await reading
+    return True
+
+
+async def _all_of(reader: asyncio.StreamReader) -> None:
+    with contextlib.suppress(ConnectionError):
+        await reader.read()
 
 
 def surprises(caplog: pytest.LogCaptureFixture) -> list[str]:

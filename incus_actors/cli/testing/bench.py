@@ -13,6 +13,8 @@ import click
 if TYPE_CHECKING:
     from incus_actors.testing.lab.benchmarks.everyday import Row
 
+_EVERYDAY_PARTS = ("basics", "dir", "btrfs", "many")
+
 
 @click.group()
 def bench() -> None:
@@ -68,22 +70,43 @@ def failover(
 @click.option("--launches", default=5, show_default=True, help="Containers for each instance row.")
 @click.option("--idle", "idle_s", default=20.0, show_default=True, help="Seconds of idleness to measure.")
 @click.option("--busy", "busy_s", default=0.0, show_default=True, help="Seconds beside busy loops to count elections.")
+@click.option("--rounds", default=5, show_default=True, help="How often each command on a container is timed.")
+@click.option(
+    "--part",
+    "parts",
+    type=click.Choice(_EVERYDAY_PARTS),
+    multiple=True,
+    default=_EVERYDAY_PARTS,
+    show_default=True,
+    help="Requests and launches; files, snapshots, copies, moves and backups on a driver; 300 instances. May be given more than once.",
+)
 @click.option("--real/--no-real", default=True, help="Measure real Incus too, where it is installed.")
 @click.option("--json", "json_file", type=click.Path(path_type=Path), default=None, help="Result file.")
-def everyday(writes: int, launches: int, idle_s: float, busy_s: float, real: bool, json_file: Path | None) -> None:
-    """Writes, lists, launches, exec, memory, idle CPU: the rows of the budget table."""
+def everyday(
+    writes: int,
+    launches: int,
+    idle_s: float,
+    busy_s: float,
+    rounds: int,
+    parts: tuple[str, ...],
+    real: bool,
+    json_file: Path | None,
+) -> None:
+    """Writes, lists, launches, exec, files, snapshots, copies, moves, backups, memory, idle CPU."""
     if os.geteuid() != 0:
         raise click.ClickException("the benchmark makes network namespaces and containers: run it as root")
     from incus_actors.testing.lab.benchmarks.everyday import Everyday, elections_while_busy
     from incus_actors.testing.lab.benchmarks.failover_benchmark import real_incus_missing
+    from incus_actors.testing.lab.benchmarks.handling import Handling
 
-    def measure(product: str) -> Everyday:
-        return Everyday(product, writes=writes, launches=launches, idle_s=idle_s, say=_say)
-
-    rows = measure("incus_actors").run()
     missing = real_incus_missing() if real else "asked not to"
-    if not missing:
-        rows += measure("Incus").run()
+    products = ("incus_actors",) if missing else ("incus_actors", "Incus")
+    rows: list[Row] = []
+    if "basics" in parts:
+        for product in products:
+            rows += Everyday(product, writes=writes, launches=launches, idle_s=idle_s, say=_say).run()
+    if set(parts) - {"basics"}:
+        rows += Handling(products, rounds=rounds, idle_s=idle_s, say=_say).run(parts)
     if busy_s:
         rows.append(elections_while_busy("incus_actors", busy_s, _say))
     _report("everyday", rows, missing, json_file)

@@ -207,6 +207,7 @@ OWN = {
         "user.actors.ha.copies": {"type": "int", "check": "int_between:1,3"},
         "user.actors.ha.failback": {"type": "string", "check": "one_of:manual,auto"},
         "user.actors.ha.targets": {"type": "string"},
+        "user.actors.snapshots.volumes": {"type": "bool"},
     },
 }
 

@@ -18,6 +18,7 @@ from incus_actors.actors.instances.messages import ActorFor, AwaitStop, Resume, 
 from incus_actors.actors.plans.kinds import Kind, Step, Work
 from incus_actors.actors.runtime.ref import AskError
 from incus_actors.actors.runtime.system import ActorSystem
+from incus_actors.actors.storage.attached_snapshots import VOLUMES, AttachedSteps
 from incus_actors.actors.storage.messages import (
     Bring,
     CreateSnapshot,
@@ -86,16 +87,18 @@ class SnapshotPlans:
     def __init__(self, host: Host, system: ActorSystem) -> None:
         self._host = host
         self._system = system
+        self._attached = AttachedSteps(host, self._ask)
 
     def kinds(self) -> tuple[Kind, ...]:
         """Return them for PlansActor. A crash ends a making with nothing left; all else is gone on with."""
         return (
             Kind(
-                "instance_snapshot.create", (Step("rows", undo=self._forget), Step("files", self._make, self._remove))
+                "instance_snapshot.create",
+                (Step("rows", undo=self._forget), Step("files", self._make, self._undo_make)),
             ),
             Kind(
                 "instance_snapshot.delete",
-                (Step("files", self._remove, final=True), Step("rows", self._forget, final=True)),
+                (Step("files", self._remove_all, final=True), Step("rows", self._forget, final=True)),
             ),
             Kind("instance_snapshot.rename", (Step("files", self._rename, self._rename_back),), resumes=True),
             Kind(
@@ -122,16 +125,22 @@ class SnapshotPlans:
             raise NotFoundError("Instance snapshot not found")
         return found, self._host.volume_of(self._host.record(found.instance_id))
 
-    async def _make(self, work: Work) -> None:
+    async def _make(self, work: Work) -> Transaction | None:
         found, volume = self._found(work)
         record, driver = self._host.record(found.instance_id), self._host.driver
-        held = (
-            driver.remembered(self._host.spec(record))
-            if found.stateful
-            else driver.still(self._host.status_spec(record))
-        )
+        hold = driver.paused if VOLUMES in work.details else driver.still  # all its volumes are of one moment
+        held = driver.remembered(self._host.spec(record)) if found.stateful else hold(self._host.status_spec(record))
         async with held:
             await self._ask(CreateSnapshot(volume, found.name))
+            return await self._attached.create(work, found)
+
+    async def _undo_make(self, work: Work) -> None:
+        await self._attached.undo_create(work)
+        await self._remove(work)
+
+    async def _remove_all(self, work: Work) -> Transaction | None:
+        await self._remove(work)
+        return await self._attached.delete(work)
 
     async def _remove(self, work: Work) -> None:
         found, volume = self._found(work)
@@ -182,6 +191,7 @@ class SnapshotPlans:
         await self._ask(RestoreSnapshot(self._host.volume_of(record), work.details[NAME]))
 
     async def _restore_rows(self, work: Work) -> Transaction | None:
+        await self._attached.restore(work)  # in the final step: once the root has gone back, they must
         record, found = self._wanted(work)
         if found is None:
             return None

@@ -25,6 +25,7 @@ from incus_actors.actors.instances.snapshot_plans import (
 from incus_actors.actors.plans.plans import Plans, busy
 from incus_actors.actors.runtime.ref import AskError
 from incus_actors.actors.runtime.system import ActorSystem
+from incus_actors.actors.storage import attached_snapshots
 from incus_actors.consensus.commit import DuplicateError, Expect, TransactionConflictError, until_unchanged
 from incus_actors.domain import instances as rules
 from incus_actors.domain import schedules
@@ -141,7 +142,8 @@ class InstanceSnapshotService:
         failed = f'Failed creating instance snapshot record "{post.name}": '
         known = [row.name for row in self.rows(record)]
         await self._host.check_new_snapshot(self._host.volume_of(record), post.name, known)
-        with self._plans.new("instance_snapshot.create") as plan:
+        volumes = await attached_snapshots.to_create(self._host, record, post.name)
+        with self._plans.new("instance_snapshot.create", details=volumes) as plan:
             try:
                 outcome = await self._host.commit(
                     plan.in_(transactions.create(record.id, record.node_id, new), plan_transactions.alone(record.id)),
@@ -238,7 +240,8 @@ class InstanceSnapshotService:
         if found.phase == "deleting":
             await self._plans.finish("instance_snapshot", found.id)
             return
-        with self._plans.new("instance_snapshot.delete", found.id) as plan:
+        volumes = attached_snapshots.to_delete(self._host, record, found)
+        with self._plans.new("instance_snapshot.delete", found.id, volumes) as plan:
             try:
                 await self._plans.begin(plan, transactions.still_there(found.id), plan_transactions.alone(record.id))
             except TransactionConflictError:
@@ -304,6 +307,7 @@ class InstanceSnapshotService:
             raise BadRequestError("Stateful snapshot restore requested but snapshot is stateless")
         check_free(bool(record.phase or found.phase), record.phase or found.phase)
         details = {NAME: found.name, **({STATEFUL: "true"} if stateful else {})}
+        details |= attached_snapshots.to_restore(self._host, record, found)
         with self._plans.new(RESTORE, record.id, details) as plan:
 
             async def begin() -> None:

@@ -16,6 +16,7 @@ from incus_actors.domain.generations import key_of, volume_snapshot_name
 from incus_actors.errors import ConflictError
 from incus_actors.model.config_values import is_true
 from incus_actors.model.features import ATTACHED_VOLUMES_FOLLOW
+from incus_actors.model.instances import Devices
 from incus_actors.state.queries import projects, storage
 from incus_actors.state.queries import volumes as queries
 from incus_actors.state.queries.instances import InstanceRecord, by_id, volume_pools
@@ -75,6 +76,15 @@ def going(db: Reader, instance_id: int, target: int) -> tuple[int, ...]:
     return AttachedVolumes(db).of(record).going(target)
 
 
+def _named(devices: Devices) -> set[tuple[str, str]]:
+    """Return pool and name of the custom volumes among devices."""
+    return {
+        (device["pool"], device["source"].partition("/")[0])
+        for device in devices.values()
+        if device.get("type") == "disk" and device.get("pool") and device.get("source")
+    }
+
+
 class AttachedVolumes:
     """Of one moment: who asks for many instances has the rows read once, and not at all if none has any. `unable`: drivers whose pools have no
     copies of attached volumes."""
@@ -86,11 +96,7 @@ class AttachedVolumes:
 
     def of(self, record: InstanceRecord) -> Attached:
         """Return those of an instance."""
-        disks = {
-            (device["pool"], device["source"].partition("/")[0])
-            for device in record.expanded_devices.values()
-            if device.get("type") == "disk" and device.get("pool") and device.get("source")
-        }
+        disks = _named(record.expanded_devices)
         if not disks:
             return NOTHING
         project = self._projects.get(record.project_id, 0)
@@ -107,9 +113,20 @@ class AttachedVolumes:
             uncopied = uncopied or self._uncopied(row)
         return Attached(tuple(found), hindrance, uncopied, frozenset(taken))
 
+    def changeable(self, record: InstanceRecord, devices: Devices) -> list[VolumeRow]:
+        """Return the volumes of these devices that can have snapshots, and which who has the instance may change."""
+        project = self._projects.get(record.project_id, 0)
+        if project != record.project_id and record.project_id in self._restricted:
+            return []
+        rows = (row for pool, name in sorted(_named(devices)) for row in self._volumes.get((pool, name, project), []))
+        return [row for row in rows if row.node_id == record.node_id and row.content != "iso"]
+
+    def others(self, record: InstanceRecord, row: VolumeRow) -> list[str]:
+        """Return the names of the other instances that use a volume."""
+        return [use.name for use in self._uses.of(row) if use.kind == "instance" and use.id != record.id]
+
     def _hindrance(self, record: InstanceRecord, row: VolumeRow) -> str:
-        others = [use.name for use in self._uses.of(row) if use.kind == "instance" and use.id != record.id]
-        if others:
+        if others := self.others(record, row):
             return f'Volume "{row.name}" is used by {min(others)}, too'
         if record.node_id not in self._roots:
             self._roots[record.node_id] = volume_pools(self._db, record.node_id)

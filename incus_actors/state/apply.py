@@ -20,6 +20,7 @@ from msgspec.structs import replace
 
 from incus_actors.model.features import FeatureBodyError, decode_level
 from incus_actors.model.transaction import Outcome, Statement, Transaction
+from incus_actors.state import wal
 from incus_actors.state.changes import Change, ChangeNotes
 from incus_actors.state.codec import (
     BodyError,
@@ -116,7 +117,6 @@ class Applier:
     def __init__(self, path: Path, *, supported: int = SUPPORTED_HERE) -> None:
         self.path = path
         self.supported = supported
-        self._wal = path.with_name(path.name + "-wal")
         self._connection = sqlite3.connect(
             path, isolation_level=None, check_same_thread=False, cached_statements=512, timeout=10.0
         )
@@ -137,9 +137,8 @@ class Applier:
 
     def _set_up(self) -> None:
         self._run("PRAGMA auto_vacuum=0")
-        self._run("PRAGMA journal_mode=WAL")
+        wal.set_up(self._connection)
         self._run("PRAGMA synchronous=NORMAL")
-        self._run("PRAGMA wal_autocheckpoint=0")
         self._run("PRAGMA temp_store=MEMORY")
         # Part of the replicated meaning, so never left to how a distribution compiled SQLite.
         self._run("PRAGMA foreign_keys=ON")
@@ -367,10 +366,7 @@ class Applier:
 
     def wal_bytes(self) -> int:
         """Return the size of the write-ahead log file."""
-        try:
-            return self._wal.stat().st_size
-        except FileNotFoundError:
-            return 0
+        return wal.size_bytes(self.path)
 
     def checkpoint(self) -> int:
         """Move the write-ahead log into the file and make it durable (R-TRUNC); return the index up to which the
@@ -379,7 +375,7 @@ class Applier:
         _, frames, moved = self._run("PRAGMA wal_checkpoint(PASSIVE)").fetchone()
         if moved < frames:
             # A reader holds frames back: they stay in the write-ahead log, which then must be durable itself.
-            descriptor = os.open(self._wal, os.O_RDONLY | os.O_CLOEXEC)
+            descriptor = os.open(f"{self.path}-wal", os.O_RDONLY | os.O_CLOEXEC)
             try:
                 os.fsync(descriptor)
             finally:

@@ -20,14 +20,13 @@ from incus_actors.consensus.core.types import Entry
 from incus_actors.consensus.priority import raise_priority
 from incus_actors.consensus.storage.log_format import is_damage
 from incus_actors.consensus.storage.log_thread import JobDone
+from incus_actors.state import wal
 from incus_actors.state.apply import Applier, Batch, is_disk_full
 
 log = logging.getLogger(__name__)
 
 MAX_BATCH = 128
 MAX_BATCH_BYTES = 256 << 10  #: nobody sees anything of a batch before all of it is done, nor that this member keeps up
-CHECKPOINT_IDLE_BYTES = 4 << 20
-CHECKPOINT_FORCED_BYTES = 32 << 20
 FULL_RETRY_S = (0.05, 0.1, 0.25, 0.5, 1.0)
 
 
@@ -173,8 +172,7 @@ class ApplyThread:
                 attempt += 1
 
     def _checkpoint(self) -> None:
-        size = self.applier.wal_bytes()
-        if size > CHECKPOINT_FORCED_BYTES or (size > CHECKPOINT_IDLE_BYTES and self._queue.empty()):
+        if wal.checkpoint_is_due(self.applier.wal_bytes(), idle=self._queue.empty()):
             try:
                 self.applier.checkpoint()
             except sqlite3.Error as exc:

@@ -25,6 +25,7 @@ from incus_actors.consensus.core.types import (
     Role,
     SnapshotMark,
 )
+from incus_actors.state import wal
 
 FORMAT = 1
 LOG_NAME = "log.db"
@@ -58,10 +59,9 @@ def open_connection(path: Path) -> sqlite3.Connection:
     """Open log.db for its one writer. Raises sqlite3.Error."""
     connection = sqlite3.connect(path, isolation_level=None, check_same_thread=False, cached_statements=64, timeout=0.0)
     connection.execute("PRAGMA page_size=4096")
-    connection.execute("PRAGMA journal_mode=WAL")
+    wal.set_up(connection)
     connection.execute("PRAGMA synchronous=FULL")
-    connection.execute("PRAGMA wal_autocheckpoint=0")
-    connection.execute(f"PRAGMA journal_size_limit={32 << 20}")
+    connection.execute("PRAGMA cache_size=-256")  # KiB: it is written at its end, and the core has the entries
     return connection
 
 

@@ -41,6 +41,7 @@ from incus_actors.consensus.storage.log_files import (
 )
 from incus_actors.consensus.storage.log_tail import TailRecord, is_no_space
 from incus_actors.model.features import supported_with
+from incus_actors.state import wal
 
 
 class _Tail(Struct):
@@ -280,10 +281,7 @@ class LogStore:
 
     def wal_bytes(self) -> int:
         """Return the size of the write-ahead log file."""
-        try:
-            return (self.directory / (fmt.LOG_NAME + "-wal")).stat().st_size
-        except FileNotFoundError:
-            return 0
+        return wal.size_bytes(self.directory / fmt.LOG_NAME)
 
     def checkpoint(self) -> None:
         """Move the write-ahead log into log.db, so that it is used again from its start. Raises LogIOError."""

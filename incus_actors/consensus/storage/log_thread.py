@@ -21,14 +21,13 @@ from incus_actors.consensus.priority import raise_priority
 from incus_actors.consensus.storage.log_files import LogError, LogFullError
 from incus_actors.consensus.storage.log_format import BALLAST_NAME
 from incus_actors.consensus.storage.log_store import LogStore
+from incus_actors.state import wal
 
 log = logging.getLogger(__name__)
 
 MAX_BATCH_ENTRIES = 256
 MAX_BATCH_BYTES = 1 << 20
 TAIL_RECORD_SYNC_S = 5.0
-CHECKPOINT_IDLE_BYTES = 4 << 20
-CHECKPOINT_FORCED_BYTES = 32 << 20
 FULL_RETRY_S = (0.05, 0.1, 0.25, 0.5, 1.0)
 
 
@@ -190,8 +189,7 @@ class LogThread:
         self._post(JobDone(deliver))
 
     def _checkpoint(self) -> None:
-        size = self._store.wal_bytes()
-        if size > CHECKPOINT_FORCED_BYTES or (size > CHECKPOINT_IDLE_BYTES and self._queue.empty()):
+        if wal.checkpoint_is_due(self._store.wal_bytes(), idle=self._queue.empty()):
             self._guarded(self._store.checkpoint)
 
     def _upkeep(self) -> None:

@@ -1,8 +1,8 @@
 """Latency and throughput at the consensus interface: three member processes, CURVE, real disks.
 
 Run `python benchmarks/consensus.py [--seconds 2] [--repetitions 5] [--others] [--json FILE]`. Each member is a process of its
-own; the clients of a row run inside the member that is measured, in a closed loop, as services do; one row of writes is an
-open loop at half of what 64 clients reached. `--others` adds etcd and
+own; the clients of a row run inside the member that is measured, in a closed loop, as services do; two rows of writes are an
+open loop, evenly spaced. `--others` adds etcd and
 PySyncObj, in turn with ours (consensus_others.py says what is comparable). Told are medians and ranges over the repetitions,
 with the load and the speed of the disk before each.
 """
@@ -37,6 +37,7 @@ from incus_actors.transport.keys import load_or_create_curve_keys
 TABLE = "CREATE TABLE kv (key INTEGER PRIMARY KEY, value BLOB) STRICT"
 PUT = "INSERT INTO kv VALUES (?, ?) ON CONFLICT (key) DO UPDATE SET value = excluded.value"
 OPEN = "write, open loop"
+RATES = (600, 2000)  #: evenly spaced writes a second
 KEYS = 10_000
 VALUE = b"v" * 200
 WHERE = Path("/var/tmp")  # not a tmpfs: syncs must be real
@@ -290,15 +291,16 @@ def measured(members: list[Process], process: Process, where: str, seconds: floa
 
     for what in ("write", "read"):
         for clients in (1, 8, 64):
-            last = one({"what": what, "clients": clients}, "measure", what=what, clients=clients)
+            one({"what": what, "clients": clients}, "measure", what=what, clients=clients)
         if what == "write":
-            one({"what": OPEN, "clients": 0}, "measure_open", per_second=last["per_second"] // 2)
+            for rate in RATES:
+                one({"what": f"{OPEN} {rate}", "clients": 0}, "measure_open", per_second=rate)
     return rows
 
 
 def show(row: dict[str, Any]) -> None:
     """Print one row."""
-    text = "{where:19} {what:16} "
+    text = "{where:19} {what:21} "
     text += "at {offered:5.0f}/s    " if "offered" in row else "{clients:3} clients "
     text += "{per_second:8}/s  p50 {p50_ms:7} ms  p99 {p99_ms:7} ms  p99.9 {p999_ms:7} ms"
     if row.get("refused"):

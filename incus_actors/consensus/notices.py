@@ -52,7 +52,7 @@ Notice: TypeAlias = (
     StartedNotice | fx.Resolve | RoleChange | fx.ConfigurationChanged | AppliedNotice | FatalNotice | GenerationNotice
 )
 Incoming: TypeAlias = (
-    ev.Propose
+    ev.ProposeBatch
     | ev.ReadIndex
     | ev.AskContact
     | ev.Bar

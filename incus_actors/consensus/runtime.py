@@ -44,6 +44,7 @@ from incus_actors.consensus.notices import AppliedNotice, FatalNotice, Generatio
 from incus_actors.consensus.observers import ALL_TOPICS, Observers
 from incus_actors.consensus.priority import raise_priority
 from incus_actors.consensus.proposal_ids import ProposalIds
+from incus_actors.consensus.proposer import Proposer
 from incus_actors.consensus.resolution import no_leader, own_disk_full, refusal
 from incus_actors.consensus.sessions import KEEP_MS
 from incus_actors.consensus.storage import bootstrap
@@ -96,14 +97,13 @@ class ConsensusRuntime(Consensus):
         self._engine: Engine | None = None
         self._starting: Engine | None = None
         self._status: ConsensusStatus | None = None
-        self._proposals: dict[bytes, list[asyncio.Future[fx.Resolve]]] = {}
+        self._proposer = Proposer(self._send_proposals)
         self._requests: dict[int, list[asyncio.Future[fx.Resolve]]] = {}
         self._request_ids = itertools.count(1)
         #: an answer to a process before this one must never be taken for an answer to us
         self._contact_numbers = itertools.count(secrets.randbits(62))
         self._ids = ProposalIds()
         self._facts = StateFacts(self.database)
-        self._outgoing: list[ev.Propose] = []
         self._read_round: list[asyncio.Future[fx.Resolve]] = []
         self._read_deadline_ms = 0
         self._observers = Observers()
@@ -227,30 +227,20 @@ class ConsensusRuntime(Consensus):
         self._running()
         if self.status().disk_full:
             raise own_disk_full("it can't store writes")
-        loop = asyncio.get_running_loop()
-        future: asyncio.Future[fx.Resolve] = loop.create_future()
-        waiting = self._proposals.setdefault(proposal_id, [])
-        waiting.append(future)
         deadline_ms = self._clock.monotonic_ms() + int(timeout_s * 1000)
-        if not self._outgoing:
-            loop.call_soon(self._send_proposals)
-        self._outgoing.append(ev.Propose(proposal_id, kind, body, self._clock.wall_ms(), deadline_ms))
+        proposal = ev.Propose(proposal_id, kind, body, self._clock.wall_ms(), deadline_ms)
         try:
             async with asyncio.timeout(timeout_s + _ANSWER_GRACE_S):
-                answer = await future
+                answer = await self._proposer.ask(proposal)
         except TimeoutError:
             raise OutcomeUnknownError("Failed to commit transaction: no answer in time") from None
-        finally:
-            self._forget(self._proposals, proposal_id, future)
         if answer.status == "applied" and isinstance(answer.result, Outcome):
             return answer.result
         raise refusal(answer, self.status())
 
-    def _send_proposals(self) -> None:
-        """Hand over what was proposed in this turn of the loop with one wake-up: it is logged together."""
-        events, self._outgoing = self._outgoing, []
+    def _send_proposals(self, batch: ev.ProposeBatch) -> None:
         if self._engine is not None:
-            self._engine.put(*events)
+            self._engine.put(batch)
 
     async def read_barrier(self, *, timeout_s: float = 5.0) -> Index:
         """Return once a local read is linearizable. Calls of one turn of the loop share one round."""
@@ -351,15 +341,6 @@ class ConsensusRuntime(Consensus):
             raise UnavailableError(self._halted)
         return self._engine
 
-    def _forget(
-        self, table: dict[bytes, list[asyncio.Future[fx.Resolve]]], key: bytes, future: asyncio.Future[fx.Resolve]
-    ) -> None:
-        waiting = table.get(key)
-        if waiting is not None and future in waiting:
-            waiting.remove(future)
-            if not waiting:
-                del table[key]
-
     # Being told
 
     def subscribe_role(self, callback: Callable[[RoleChange], None]) -> Callable[[], None]:
@@ -425,10 +406,9 @@ class ConsensusRuntime(Consensus):
 
     def _resolve(self, answer: fx.Resolve) -> None:
         if isinstance(answer.key, bytes):
-            futures = self._proposals.pop(answer.key, [])
-        else:
-            futures = self._requests.pop(answer.key, [])
-        for future in futures:
+            self._proposer.resolve(answer.key, answer)
+            return
+        for future in self._requests.pop(answer.key, []):
             if not future.done():
                 future.set_result(answer)
 
@@ -444,8 +424,9 @@ class ConsensusRuntime(Consensus):
 
     def _fail_all(self, reason: str) -> None:
         """Nobody will answer any more: proposals may or may not have happened."""
-        waiting = [*self._proposals.values(), *self._requests.values(), self._read_round]
-        self._proposals, self._requests, self._read_round = {}, {}, []
+        unknown, waiting = fx.Resolve(0, "unknown", detail=reason), [*self._requests.values(), self._read_round]
+        self._requests, self._read_round = {}, []
+        self._proposer.fail_all(unknown)
         for future in itertools.chain.from_iterable(waiting):
             if not future.done():
-                future.set_result(fx.Resolve(0, "unknown", detail=reason))
+                future.set_result(unknown)

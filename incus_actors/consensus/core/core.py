@@ -76,6 +76,7 @@ class Core(Node):
             ev.LogFailed: self._on_log_failed,
             ev.Applied: self._on_applied,
             ev.Propose: self.proposals.add,
+            ev.ProposeBatch: self.proposals.add_all,
             ev.ReadIndex: self.reads.add,
             ev.AskContact: lambda event: contact.ask(self, event),
             ev.Bar: lambda event: contact.bar(self, event),

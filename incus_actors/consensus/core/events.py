@@ -80,6 +80,12 @@ class Propose(Struct, frozen=True):
     deadline_ms: int
 
 
+class ProposeBatch(Struct, frozen=True):
+    """Several local wishes in one step: a leader writes them in one WriteLog and sends them in one Append."""
+
+    proposals: tuple[Propose, ...]
+
+
 class ReadIndex(Struct, frozen=True):
     """A local wish to read linearizably. Answered by Resolve(request_id) once applied >= the read point."""
 
@@ -197,6 +203,7 @@ Event: TypeAlias = (
     | LogFailed
     | Applied
     | Propose
+    | ProposeBatch
     | ReadIndex
     | AskContact
     | Bar

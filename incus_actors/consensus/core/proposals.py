@@ -14,6 +14,7 @@ from msgspec import Struct, field
 
 from incus_actors.consensus.core.effects import Resolve
 from incus_actors.consensus.core.events import Propose as LocalProposal
+from incus_actors.consensus.core.events import ProposeBatch
 from incus_actors.consensus.core.members import features
 from incus_actors.consensus.core.messages import Envelope, Propose, ProposeResponse
 from incus_actors.consensus.core.node import Node
@@ -89,6 +90,11 @@ class ProposalBook(Struct):
         self.size += size
         node.wake_at(event.deadline_ms)
         self._dispatch(event.proposal_id, pending)
+
+    def add_all(self, event: ProposeBatch) -> None:
+        """Take local proposals in their order."""
+        for proposal in event.proposals:
+            self.add(proposal)
 
     def dispatch_all(self) -> None:
         """Leadership has changed, or can't be had: send everything without an answer again, under the same ids, or

@@ -32,7 +32,7 @@ class Heard(Struct, frozen=True):
 
 
 _Row: TypeAlias = tuple[int, ev.Event, int, int]  # as Heard, and how much room its entries take: cheaper to make
-_HEAVY = frozenset((Append, Propose, SnapshotChunk, ev.Propose, ev.SnapshotChunkRead))
+_HEAVY = frozenset((Append, Propose, SnapshotChunk, ev.Propose, ev.ProposeBatch, ev.SnapshotChunkRead))
 
 
 class History:
@@ -90,6 +90,8 @@ def _lean(now_ms: int, event: ev.Event) -> _Row:
     """What is kept of an event with entries or bytes of a snapshot, and how much room its entries take."""
     if isinstance(event, ev.Propose):
         return now_ms, event, 0, len(event.body)
+    if isinstance(event, ev.ProposeBatch):
+        return now_ms, event, 0, sum(len(proposal.body) for proposal in event.proposals)
     if isinstance(event, ev.SnapshotChunkRead):
         return now_ms, replace(event, data=b""), len(event.data), 0
     if isinstance(event, ev.Receive):

@@ -13,7 +13,7 @@ from itertools import pairwise
 from pathlib import Path
 from typing import Final, NamedTuple
 
-from msgspec import Struct
+from msgspec import Struct, field
 
 from incus_actors.domain.leases.holder import LIMIT_MS
 
@@ -32,11 +32,12 @@ while read -r now _ < /proc/uptime; do echo "runs $now" >> "$told"; read -r -t 0
 while read -r now _ < /proc/uptime; do echo "$now $life" >> /counted && echo "counted $now" >> "$told"; read -r -t 0.05 _ <&9; done) &
 """
 LOOK_S: Final = 0.5
+PAUSE_S: Final = 0.5  #: who has not counted for ten of his steps was frozen
 
 
 class Life(Struct):
     """What is known of one. `found_s`: until when the disk that it began with had counted, None for the first one; `counted_s`: when it has
-    counted last on its own."""
+    counted last on its own; `pauses`: from when to when it did not count in between."""
 
     instance: str
     name: str
@@ -45,6 +46,7 @@ class Life(Struct):
     first_s: float = 0.0
     last_s: float = 0.0
     counted_s: float = 0.0
+    pauses: list[tuple[float, float]] = field(default_factory=list)
 
     def hear(self, line: str) -> None:
         """Take in what it says. Half a line is none: a disk may have been full."""
@@ -55,7 +57,13 @@ class Life(Struct):
                 now_s = float(moment)
                 self.first_s, self.last_s = self.first_s or now_s, max(self.last_s, now_s)
                 if word == "counted":
+                    if self.counted_s and now_s - self.counted_s > PAUSE_S:
+                        self.pauses.append((self.counted_s, now_s))
                     self.counted_s = now_s
+
+    def unchanged_until_s(self, moment_s: float) -> float:
+        """Return until when its disk stayed as it was at a moment: a copy that is made while it is frozen lacks nothing until the thaw."""
+        return next((end_s for begin_s, end_s in self.pauses if begin_s - PAUSE_S <= moment_s < end_s), moment_s)
 
 
 class Gap(NamedTuple):
@@ -111,7 +119,7 @@ def losses_s(lives: Iterable[Life]) -> dict[str, float]:
     for those in _in_order(lives).values():
         for before, life in pairwise(one for one in those if one.counted_s or one is those[-1]):
             known_s = life.found_s or those[0].first_s
-            own_s = before.counted_s - max(before.first_s, known_s)
+            own_s = before.counted_s - max(before.first_s, before.unchanged_until_s(known_s))
             found[life.name] = max(0.0, own_s) + max(0.0, (before.found_s or known_s) - known_s)
     return found
 

@@ -56,6 +56,14 @@ def test_what_is_lost_is_what_had_been_counted() -> None:
     assert losses_s([life("m1", 10, 30), life("m2", 35, 36)])["m2-35"] == 20
 
 
+def test_a_copy_of_a_frozen_instance_lacks_nothing_before_the_thaw() -> None:
+    old = Life("c1", "old")
+    for tenth in (*range(100, 121), *range(150, 231)):
+        old.hear(f"counted {tenth / 10}")
+    assert losses_s([old, life("m2", 30, 31, found_s=11.9)]) == {"m2-30": 8}
+    assert losses_s([old, life("m2", 30, 31, found_s=11)]) == {"m2-30": 12}, "a later pause makes no copy younger"
+
+
 def test_words_are_read_as_they_come(tmp_path: Path) -> None:
     witness = Witness(tmp_path, lambda instance, name: f"{instance} {name}", [])
     file = tmp_path / "c1.with.dots.abc"

@@ -48,6 +48,7 @@ from incus_actors.actors.instances.states import InstanceStatesActor
 from incus_actors.actors.networks.messages import NETWORKS_PATH
 from incus_actors.actors.networks.network import NetworkActor
 from incus_actors.actors.plans.actor import PlansActor
+from incus_actors.actors.plans.kinds import Kind
 from incus_actors.actors.plans.messages import PLANS_PATH
 from incus_actors.actors.runtime.actor import ChildSpec
 from incus_actors.actors.storage.plans import VolumePlans
@@ -82,10 +83,15 @@ def foundation(shared: Shared) -> list[ChildSpec]:
 
 
 def upper_actors(
-    shared: Shared, host: Host, candidates: Callable[[], list[Candidate]], mover: Mover, choose: Choose
+    shared: Shared,
+    host: Host,
+    candidates: Callable[[], list[Candidate]],
+    mover: Mover,
+    choose: Choose,
+    of_services: Iterable[Kind],
 ) -> list[ChildSpec]:
     """Return every actor that may restart without the daemon: each is a permanent child of the root. They stop in the
-    opposite order."""
+    opposite order. `of_services`: the kinds of plans whose steps are services'."""
     kept = KeptReader(shared.database)
     shared.consensus.subscribe_applied(lambda _index, _topics: kept.forget())
     others = Routing(database=lambda: kept, member_id=shared.member_id).others
@@ -99,6 +105,7 @@ def upper_actors(
     kinds = (
         *InstancePlans(host, shared.actors, beginnings).kinds(),
         *VolumePlans(host, shared.actors).kinds(),
+        *of_services,
         *EvacuationPlans(host, shared.actors, candidates, choose).kinds(),
         *RecoveryPlans(host, shared.actors, beginnings).kinds(),
     )

@@ -141,6 +141,7 @@ def build_parts(
             cluster.members.candidates,
             Moves(services.instances.moves),
             services.instances.placer.evacuation_target,
+            (*keeper.kinds(), *services.network_changes.kinds()),
         ),
     )
 

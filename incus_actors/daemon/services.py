@@ -10,6 +10,7 @@ import socket
 
 from incus_actors import __version__
 from incus_actors.actors.host import Host
+from incus_actors.actors.plans.plans import Plans
 from incus_actors.daemon.cluster_hooks import DaemonHooks
 from incus_actors.daemon.shared import Shared
 from incus_actors.daemon.state_setup import own_architecture
@@ -55,7 +56,7 @@ def build_services(
 ) -> Services:
     """Return what both front doors call."""
     consensus, database, identity = shared.consensus, shared.database, shared.identity
-    lifecycle, online = shared.events.lifecycle, cluster.members.online
+    lifecycle, online, plans = shared.events.lifecycle, cluster.members.online, Plans(host, shared.actors)
     server = _server(shared, cluster, config)
     instances, images = _instances(shared, host, cluster, config)
     notes, take_snapshot = InstanceNotes(host, instances.backups), host.on_started
@@ -72,6 +73,7 @@ def build_services(
         database=database,
         identity=identity,
         actors=shared.actors,
+        plans=plans,
         online=online,
         rng=random.SystemRandom(),
         lifecycle=lifecycle,
@@ -81,6 +83,7 @@ def build_services(
         database=database,
         identity=identity,
         keeper=keeper,
+        plans=plans,
         online=online,
         lifecycle=lifecycle,
     )

@@ -33,6 +33,7 @@ FEATURES: Final = (
     Feature(4, "networks have forwards", schema=7, sqlite=(3, 37, 0)),
     Feature(5, "networks have access control lists", schema=8, sqlite=(3, 37, 0)),
     Feature(6, "copies have the attached volumes of instances", schema=8, sqlite=(3, 37, 0)),
+    Feature(7, "pools and networks are made and removed by plans", schema=9, sqlite=(3, 37, 0)),
 )
 ENTRIES_NAME_THEIR_SCHEMA: Final = 2
 CHANGES_ARE_KEPT: Final = 3  #: beside the state: a hash of it that an older release makes would cover them

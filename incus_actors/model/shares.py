@@ -1,7 +1,7 @@
 """What a storage pool or a network is on each member: a share, in one of these states.
 
-Owns the numbers of `storage_pools`, `storage_pools_nodes`, `networks` and `networks_nodes`; docs/plans.md says why these two
-have states of their members and everything else has plans.
+Owns the numbers of `storage_pools`, `storage_pools_nodes`, `networks` and `networks_nodes`; docs/plans.md says how
+plans set them and wait for them.
 """
 
 from __future__ import annotations

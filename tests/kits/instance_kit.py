@@ -208,7 +208,7 @@ class Machine:
     async def start(self) -> None:
         """Start the actors, as the daemon does."""
         actors = self.server.actors
-        kinds = (*InstancePlans(self.host, actors).kinds(), *VolumePlans(self.host, actors).kinds())
+        kinds = self.kinds = (*InstancePlans(self.host, actors).kinds(), *VolumePlans(self.host, actors).kinds())
         for spec in (
             ChildSpec(STORAGE_PATH, lambda: StorageActor(self.host)),
             ChildSpec(IMAGES_PATH, lambda: ImagesActor(self.host, self.fetch)),

@@ -15,6 +15,11 @@ import pytest
 from consensus_kit import NoLane
 from network_kit import MemoryNetworks, network_actor
 
+from incus_actors.actors.host import Host
+from incus_actors.actors.plans.actor import PlansActor
+from incus_actors.actors.plans.messages import PLANS_PATH
+from incus_actors.actors.plans.plans import Plans
+from incus_actors.actors.runtime.actor import ChildSpec
 from incus_actors.actors.runtime.system import ActorSystem
 from incus_actors.consensus.runtime import ConsensusRuntime
 from incus_actors.consensus.storage.bootstrap import create_standalone
@@ -123,6 +128,7 @@ class ServiceKit:
     machine: MemoryNetworks
     online: set[int]
     told: Told
+    plans: ChildSpec
     clock_ns: list[int] = field(default_factory=lambda: [NOW_NS])
 
     @property
@@ -167,7 +173,9 @@ class ServiceKit:
         await self.sql(*statements)
 
 
-def _services(kit_directory: Path, consensus: ConsensusRuntime, identity: Identity, kit: dict[str, Any]) -> Services:
+def _services(
+    kit_directory: Path, consensus: ConsensusRuntime, identity: Identity, kit: dict[str, Any], plans: Plans
+) -> Services:
     database = consensus.database
 
     async def check_bind(key: str, address: str, _current: Mapping[str, str]) -> None:
@@ -192,6 +200,7 @@ def _services(kit_directory: Path, consensus: ConsensusRuntime, identity: Identi
         database=database,
         identity=identity,
         actors=kit["actors"],
+        plans=plans,
         online=lambda member_id: member_id in kit["online"],
         rng=random.Random(1),
         lifecycle=kit["told"],
@@ -204,7 +213,12 @@ def _services(kit_directory: Path, consensus: ConsensusRuntime, identity: Identi
             consensus=consensus, database=database, lifecycle=kit["told"], contents=cast(Any, ContentsElsewhere())
         ),
         storage=StoragePoolService(
-            consensus=consensus, database=database, identity=identity, keeper=kit["keeper"], lifecycle=kit["told"]
+            consensus=consensus,
+            database=database,
+            identity=identity,
+            keeper=kit["keeper"],
+            plans=plans,
+            lifecycle=kit["told"],
         ),
         trust=TrustService(
             consensus=consensus,
@@ -273,15 +287,28 @@ async def running_services(directory: Path) -> AsyncIterator[ServiceKit]:
         "online": {1},
         "told": Told(),
     }
-    services = _services(directory, consensus, identity, kit)
+    nothing: Any = None  # plans of pools and networks need no instances and no images
+    host = Host(
+        directory,
+        lambda: consensus,
+        lambda: consensus.database,
+        lambda: consensus.member_id,
+        lambda: identity.location,
+        nothing,
+        {},
+        nothing,
+        kit["told"],
+    )
+    services = _services(directory, consensus, identity, kit, Plans(host, kit["actors"]))
+    plans = ChildSpec(PLANS_PATH, lambda: PlansActor(host, (*keeper.kinds(), *services.network_changes.kinds())))
     services.config.start()
     keeper.start()
-    await kit["actors"].start([network_actor(consensus, kit["machine"], services.warnings)])
+    await kit["actors"].start([network_actor(consensus, kit["machine"], services.warnings), plans])
     token_operations = TokenOperations(
         consensus=consensus, database=consensus.database, identity=identity, wall_ns=lambda: kit["clock_ns"][0]
     )
     try:
-        yield ServiceKit(consensus, identity, services, token_operations=token_operations, **kit)
+        yield ServiceKit(consensus, identity, services, token_operations=token_operations, plans=plans, **kit)
     finally:
         keeper.stop()
         services.config.stop()

@@ -22,6 +22,10 @@ from network_kit import MemoryNetworks, network_actor
 from service_kit import Seen
 
 from incus_actors.actors.host import STORAGE_PATH
+from incus_actors.actors.plans.actor import PlansActor
+from incus_actors.actors.plans.messages import PLANS_PATH
+from incus_actors.actors.plans.plans import Plans
+from incus_actors.actors.runtime.actor import ChildSpec
 from incus_actors.consensus.commit import Expect
 from incus_actors.errors import ConflictError, PreconditionFailedError
 from incus_actors.model.cluster import ClusterGroupPost, ClusterGroupPut, ClusterMemberPatch
@@ -114,6 +118,7 @@ def _networks(machine: Machine) -> tuple[NetworkService, NetworkChanges]:
         database=server.database,
         identity=server.identity,
         actors=server.actors,
+        plans=Plans(machine.host, server.actors),
         online=machine.members.online,
         rng=random.Random(1),
         lifecycle=machine.host.lifecycle,
@@ -125,7 +130,9 @@ def _pools(machine: Machine) -> StoragePoolService:
     given = {"consensus": server.consensus, "database": server.database, "identity": server.identity}
     backend = StorageActorPools(server.actors.ref(STORAGE_PATH))
     keeper = PoolKeeper(**given, backend=backend, drivers=frozenset({"dir"}))
-    return StoragePoolService(**given, keeper=keeper, lifecycle=machine.host.lifecycle)
+    return StoragePoolService(
+        **given, keeper=keeper, plans=Plans(machine.host, server.actors), lifecycle=machine.host.lifecycle
+    )
 
 
 def _trust(machine: Machine) -> TrustService:
@@ -367,7 +374,11 @@ async def _three(directory: Path, work: Callable[[list[Machine]], Awaitable[None
             actor = network_actor(machine.server.consensus, MemoryNetworks(), _warnings(machine))
             await machine.server.actors.start_child(actor)
         no_addresses = {"ipv4.address": "none", "ipv6.address": "none"}
-        await _networks(found[0])[1].create("default", NetworksPost(name="nb0", type="bridge", config=no_addresses))
+        changes, actors = _networks(found[0])[1], found[0].server.actors
+        kinds = (*found[0].kinds, *changes.kinds())
+        await actors.stop_child(PLANS_PATH)  # the machine's own knows no networks
+        await actors.start_child(ChildSpec(PLANS_PATH, lambda: PlansActor(found[0].host, kinds)))
+        await changes.create("default", NetworksPost(name="nb0", type="bridge", config=no_addresses))
         await work(found)
 
 

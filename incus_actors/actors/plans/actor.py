@@ -51,6 +51,7 @@ class _Run(Struct):
     scope: asyncio.Timeout | None = None  #: around a step that may be cancelled
     cancelled: bool = False
     ending: bool = False  #: its end, or that it is another one's turn, has been proposed
+    failure: ApiError | None = None  #: what has turned it round
     stays: Callable[[], None] = lambda: None  #: called before there is no way back any more
 
     @property
@@ -220,7 +221,7 @@ class PlansActor(Actor):
             await self._walk(run)
         except _LostError:
             if not run.ending:  # else the proposal whose answer was lost has taken place
-                raise ConflictError("The object was removed meanwhile") from None
+                raise run.failure or ConflictError("The object was removed meanwhile") from None
         except ApiError:
             if queries.by_id(self._host.database(), plan.id) is not None:
                 self._rest(run)
@@ -232,7 +233,6 @@ class PlansActor(Actor):
 
     async def _walk(self, run: _Run) -> None:
         """Go to the end, or back to the beginning. Raises the ApiError that turned it round, or that stops it here."""
-        failure: ApiError | None = None
         route = run.kind.route
         while True:
             step = run.kind.steps[run.at.step]
@@ -249,13 +249,13 @@ class PlansActor(Actor):
                 following = self._after_failure(run, error)
                 if following == run.at:
                     await self._stuck(run, error)
-                    raise failure or error from error
-                failure = error
+                    raise run.failure or error from error
+                run.failure = error
                 await self._turn_round(run, following, error)
             if following is not None:
                 run.at = following
-        if failure is not None:
-            raise failure
+        if run.failure is not None:
+            raise run.failure
 
     def _after_failure(self, run: _Run, error: ApiError) -> Position:
         """An actor that dies under a step, or isn't there yet, says nothing about the step: that is a crash like our own."""

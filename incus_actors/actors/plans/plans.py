@@ -83,7 +83,7 @@ class Plans:
         )
         self._host.claims.add(claim)
         try:
-            yield Beginning(new, queries.there(self._host.database()))
+            yield Beginning(new, queries.there(self._host.database(), new.subject))
         finally:
             self._host.claims.discard(claim)
             self._system.ref(PLANS_PATH).tell(Look())
@@ -125,6 +125,8 @@ class Plans:
         new = beginning.new
         if beginning.written:
             row = queries.by_claim(self._host.database(), new.claim)
+            if row is None and new.kind.endswith(transactions.DELETES):
+                return None  # its row went with the object
             if row is None:
                 raise ConflictError("The object was removed meanwhile")
         else:
@@ -136,6 +138,22 @@ class Plans:
         except asyncio.CancelledError:
             actor.tell(Cancel(new.claim))
             raise
+
+    async def carry_out(
+        self,
+        kind: str,
+        subject_id: int,
+        first: Transaction,
+        details: Mapping[str, str] | None = None,
+        refusals: Mapping[str, ApiError] | None = None,
+    ) -> None:
+        """Begin a plan with its `first` change of rows, and go through it; what a crash has left about the object is seen to before.
+        `subject_id` MADE: the first statement inserts the object, and returns its id. Raises as `begin` and `run`."""
+        if subject_id != MADE:
+            await self.settle(kind.partition(".")[0], subject_id)
+        with self.new(kind, subject_id, details) as plan:
+            outcome = await self.begin(plan, first, refusals=refusals)
+            await self.run(plan, subject_id=int(outcome.rows[0][0][0] or 0) if subject_id == MADE else subject_id)
 
     async def settle(self, subject: str, subject_id: int) -> None:
         """Return when what was cancelled of an object is undone: whoever has cancelled it finds things as they were."""

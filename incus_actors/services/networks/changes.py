@@ -10,6 +10,8 @@ from __future__ import annotations
 import random
 from collections.abc import Mapping
 
+from incus_actors.actors.plans.kinds import Kind
+from incus_actors.actors.plans.plans import Plans
 from incus_actors.consensus.api import Consensus
 from incus_actors.consensus.commit import (
     DuplicateError,
@@ -34,7 +36,7 @@ from incus_actors.model.shares import ShareState
 from incus_actors.model.transaction import Transaction
 from incus_actors.services.networks import interfaces
 from incus_actors.services.networks.networks import NOT_LOADED, NetworkService
-from incus_actors.services.networks.shares import NetworkShares
+from incus_actors.services.networks.shares import CREATE, DELETE, NetworkShares
 from incus_actors.services.projects.guard import config_of
 from incus_actors.services.urls import url_of
 from incus_actors.state.queries import acls as acl_queries
@@ -48,6 +50,7 @@ from incus_actors.state.reader import Reader
 from incus_actors.state.transactions import networks as transactions
 from incus_actors.state.transactions.acls import with_acls
 from incus_actors.state.transactions.networks import HIDDEN_PREFIX
+from incus_actors.state.transactions.plans import MADE
 
 Config = Mapping[str, str]
 
@@ -64,6 +67,7 @@ class NetworkChanges:
         identity: Identity,
         networks: NetworkService,
         shares: NetworkShares,
+        plans: Plans,
         rng: random.Random,
         lifecycle: Lifecycle,
     ) -> None:
@@ -73,7 +77,12 @@ class NetworkChanges:
         self._identity = identity
         self._networks = networks
         self._shares = shares
+        self._plans = plans
         self._rng = rng
+
+    def kinds(self) -> tuple[Kind, ...]:
+        """Return the plans that are begun here, for PlansActor."""
+        return self._shares.kinds()
 
     # -- creating -----------------------------------------------------------------------------------------------------
 
@@ -124,16 +133,9 @@ class NetworkChanges:
             transaction = transactions.define_network(
                 post.name, rules.TYPE_NUMBERS[kind], description, shared, locals_, addresses
             )
-            await self._commit(transaction, shared)
+            await self._plans.carry_out(CREATE, MADE, _with_its_acls(transaction, shared))
         except DuplicateError:
             raise ConflictError(f'Network "{post.name}" already exists') from None
-        await self._shares.made_everywhere(post.name)
-
-    async def _commit(
-        self, transaction: Transaction, config: Config, refusals: Mapping[str, ApiError] | None = None
-    ) -> None:
-        """Write down a network that is to be as `config` says. Conflict "changed", also when a list that it names is gone."""
-        await commit(self._consensus, with_acls(transaction, acl_rules.names_of(config)), refusals=refusals)
 
     def _complete(
         self,
@@ -242,8 +244,7 @@ class NetworkChanges:
         description = row.description if post.description is None else post.description
         transaction = transactions.begin(row.id, row.name, description, complete, addresses)
         refusals = {"created": MemberError("The network is already created")}
-        await self._commit(transaction, complete, refusals)
-        await self._shares.made_everywhere(row.name)
+        await self._plans.carry_out(CREATE, row.id, _with_its_acls(transaction, complete), refusals=refusals)
 
     # -- changing -----------------------------------------------------------------------------------------------------
 
@@ -301,7 +302,7 @@ class NetworkChanges:
             member_id,
             addresses,
         )
-        await self._commit(transaction, wanted)
+        await commit(self._consensus, _with_its_acls(transaction, wanted))
         after = queries.network_by_id(self._database, row.id)
         if after is None or (wanted, local) == (row.config, old_local) or row.state is not ShareState.CREATED:
             return None
@@ -380,14 +381,18 @@ class NetworkChanges:
         row = self._networks.row(project, name)
         await self._shares.check_present(id_ for id_, state in row.members.items() if state is not ShareState.PENDING)
         refusals = {"in_use": BadRequestError("The network is currently in use"), "gone": NotFoundError(NOT_LOADED)}
-        await commit(self._consensus, transactions.retire(row.id, name), refusals=refusals)
-        await self._shares.removed_everywhere(row.id)
+        await self._plans.carry_out(DELETE, row.id, transactions.retire(row.id, name), refusals=refusals)
         self._tell("network-deleted", name, caller)
 
 
 def editable(network: ShownNetwork) -> object:
     """Return what the ETag of a network covers."""
     return [network.name, network.managed, network.type, network.description, network.config]
+
+
+def _with_its_acls(transaction: Transaction, config: Config) -> Transaction:
+    """Return what writes down a network that is to be as `config` says. Conflict "changed", also when a list that it names is gone."""
+    return with_acls(transaction, acl_rules.names_of(config))
 
 
 def _shown(config: Config) -> dict[str, str]:

@@ -1,7 +1,7 @@
 """What a decision about a network asks of the members: shares made and removed, changes made true, or all of it undone.
 
-Owns the waiting for them, and the way back by the rows when one fails; called by NetworkChanges after it has written
-down what is wanted. Must never decide what is allowed.
+Owns the waiting for them, and the way back by the rows when one fails: the steps of the plans that NetworkChanges
+begins. Must never decide what is allowed.
 """
 
 from __future__ import annotations
@@ -12,6 +12,7 @@ from collections.abc import Callable, Iterable
 from typing import Final
 
 from incus_actors.actors.networks.messages import NETWORKS_PATH, ApplyNetwork, Converge
+from incus_actors.actors.plans.kinds import Kind, Step, Work
 from incus_actors.actors.runtime.ref import AskError
 from incus_actors.actors.runtime.system import ActorSystem
 from incus_actors.consensus.api import Consensus
@@ -30,6 +31,7 @@ from incus_actors.state.transactions import networks as transactions
 
 _log = logging.getLogger(__name__)
 
+CREATE, DELETE = "network.create", "network.delete"  #: kinds of plans
 MEMBERS_S: Final = 20.0  #: so long the members have for their shares
 APPLY_S: Final = 20.0
 LOOK_S: Final = 0.1
@@ -83,31 +85,43 @@ class NetworkShares:
 
     # -- making and removing ------------------------------------------------------------------------------------------
 
-    async def made_everywhere(self, name: str) -> None:
-        """Return once every member has its share; else have it undone and raise MemberError with the first reason."""
-        row = queries.network(self._database, name)
-        if row is None:
-            raise MemberError(NOT_LOADED)
+    def kinds(self) -> tuple[Kind, ...]:
+        """Return the plans of networks. Their first transaction tells all members what to do; their one step waits for that."""
+        return (
+            Kind(CREATE, (Step("shares", self._made_everywhere, self._undone_everywhere),), resumes=True, leads=True),
+            Kind(DELETE, (Step("shares", self._removed_everywhere),), resumes=True, leads=True),
+        )
+
+    async def _made_everywhere(self, work: Work) -> None:
+        """Return once every member has its share. Raises MemberError with the first reason why not."""
         try:
-            await self._until(row.id, ShareState.CREATED)
+            await self._until(work.subject_id, ShareState.CREATED)
         except MemberError:
-            if await commit_if_current(self._consensus, transactions.undo(row.id)):
-                await self._undone(row.id)
-                raise
-            current = queries.network_by_id(self._database, row.id)
-            if current is None or current.state is not ShareState.CREATED:
+            if await self._take_back(work.subject_id) is not ShareState.CREATED:
                 raise  # else the last member was only slow
 
-    async def _undone(self, network_id: int) -> None:
-        """Wait for those members that can be reached; another one does it when it is back."""
+    async def _take_back(self, network_id: int) -> ShareState | None:
+        """Tell the members to remove their shares, unless all have them, or were told; return the state of the network then."""
+        row = queries.network_by_id(self._database, network_id)
+        if row is not None and not {ShareState.PENDING, ShareState.UNDOING, ShareState.DELETING} >= {
+            *row.members.values()
+        }:
+            await commit_if_current(self._consensus, transactions.undo(network_id))
+            row = queries.network_by_id(self._database, network_id)
+        return None if row is None else row.state
+
+    async def _undone_everywhere(self, work: Work) -> None:
+        """Have the shares taken back, and wait for those members that can be reached; another one does it when it is back."""
+        if await self._take_back(work.subject_id) is ShareState.CREATED:
+            return
         try:
-            await self._until(network_id, ShareState.PENDING)
+            await self._until(work.subject_id, ShareState.PENDING)
         except ApiError as error:
             _log.warning("a failed creation of a network is not undone everywhere yet: %s", error)
 
-    async def removed_everywhere(self, network_id: int) -> None:
+    async def _removed_everywhere(self, work: Work) -> None:
         """Return once no member has a share, and the network is gone. Raises MemberError."""
-        await self._until(network_id, None)
+        await self._until(work.subject_id, None)
 
     async def _until(self, network_id: int, wanted: ShareState | None) -> None:
         await self._members.until(lambda: self._missing(network_id, wanted))

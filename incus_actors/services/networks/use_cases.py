@@ -8,6 +8,7 @@ from __future__ import annotations
 import random
 from collections.abc import Callable
 
+from incus_actors.actors.plans.plans import Plans
 from incus_actors.actors.runtime.system import ActorSystem
 from incus_actors.consensus.api import Consensus
 from incus_actors.identity import Identity
@@ -27,6 +28,7 @@ def build(
     database: Database,
     identity: Identity,
     actors: ActorSystem,
+    plans: Plans,
     online: Callable[[int], bool],
     rng: random.Random,
     lifecycle: Lifecycle,
@@ -48,6 +50,7 @@ def build(
         identity=identity,
         networks=networks,
         shares=shares,
+        plans=plans,
         rng=rng,
         lifecycle=lifecycle,
     )

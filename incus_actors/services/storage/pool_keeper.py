@@ -13,6 +13,7 @@ import posixpath
 from collections.abc import Callable, Mapping
 from typing import Final, Protocol
 
+from incus_actors.actors.plans.kinds import Kind, Step, Work
 from incus_actors.actors.runtime.ref import ActorRef
 from incus_actors.actors.storage.messages import CreatePool, DeletePool, PoolUsage, UpdatePool
 from incus_actors.consensus.api import Consensus
@@ -35,6 +36,9 @@ _log = logging.getLogger(__name__)
 GIVEN: Final = transactions.GIVEN_PREFIX
 MADE: Final = transactions.MADE_KEY
 MEMBERS_S: Final = 10.0  #: so long the other members have for their shares
+CREATE, DELETE = "storage_pool.create", "storage_pool.delete"  #: kinds of plans
+#: A detail of a creation: how it is undone. Without it the pool is pending again; else it goes, on a server `ALONE` with its rows only.
+UNDO, FORGET, ALONE = "undo", "forget", "alone"
 _HIDDEN_PREFIX: Final = "volatile.actors."
 
 
@@ -282,18 +286,30 @@ class PoolKeeper:
 
     # -- all shares ---------------------------------------------------------------------------------------------------
 
-    async def made_everywhere(self, pool_id: int) -> None:
+    def kinds(self) -> tuple[Kind, ...]:
+        """Return the plans of pools. Their first transaction tells all members what to do; their one step waits for that."""
+        return (
+            Kind(CREATE, (Step("shares", self._made_everywhere, self._undone_everywhere),), resumes=True, leads=True),
+            Kind(DELETE, (Step("shares", self._removed_everywhere),), resumes=True, leads=True),
+        )
+
+    async def _made_everywhere(self, work: Work) -> None:
         """Return once every member has its share. Raises MemberError with the first reason why not."""
+        pool_id = work.subject_id
         row = self._current(pool_id)
         if row is not None:
             await self.make(row)
         await self._until(pool_id, ShareState.CREATED)
 
-    async def undone_everywhere(self, pool_id: int, *, forget: bool) -> None:
+    async def _undone_everywhere(self, work: Work) -> None:
         """Have every member take its share back, ours at once; return when all that answer in time have.
 
         What can't be taken back is Errored; members that are away do it when they return.
         """
+        pool_id, forget = work.subject_id, UNDO in work.details
+        if work.details.get(UNDO) == ALONE:
+            await commit(self._consensus, transactions.forget_pool(pool_id))
+            return
         if not await commit_if_current(self._consensus, transactions.undo_pool(pool_id, forget=forget)):
             _log.info("storage pool %d is not undone: it is made by now, or gone", pool_id)
             return
@@ -305,8 +321,9 @@ class PoolKeeper:
         except ApiError as error:
             _log.warning("storage pool %d is not undone on every member: %s", pool_id, error)
 
-    async def removed_everywhere(self, pool_id: int) -> None:
+    async def _removed_everywhere(self, work: Work) -> None:
         """Return once no member has a share, and the pool is gone. Raises MemberError."""
+        pool_id = work.subject_id
         row = self._current(pool_id)
         if row is not None and row.members:
             await self._remove(row)

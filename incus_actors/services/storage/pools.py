@@ -8,6 +8,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Mapping
 
+from incus_actors.actors.plans.plans import Plans
 from incus_actors.consensus.api import Consensus
 from incus_actors.consensus.commit import (
     DuplicateError,
@@ -22,15 +23,17 @@ from incus_actors.model.caller import Caller
 from incus_actors.model.lifecycle import Lifecycle
 from incus_actors.model.resources import Amount, Pool, PoolPut, PoolResources, PoolsPost
 from incus_actors.model.shares import ShareState
+from incus_actors.model.transaction import NOTHING
 from incus_actors.services.cluster.absence import peer_down
 from incus_actors.services.projects import guard as project_guard
-from incus_actors.services.storage.pool_keeper import PoolKeeper, visible
+from incus_actors.services.storage.pool_keeper import ALONE, CREATE, DELETE, FORGET, UNDO, PoolKeeper, visible
 from incus_actors.services.urls import url_of
 from incus_actors.state.queries import storage as queries
 from incus_actors.state.queries.cluster import member_address
 from incus_actors.state.queries.storage import PoolRow, PoolUse
 from incus_actors.state.reader import Reader
 from incus_actors.state.transactions import storage as transactions
+from incus_actors.state.transactions.plans import MADE
 
 Config = Mapping[str, str]
 
@@ -49,6 +52,7 @@ class StoragePoolService:
         database: Reader,
         identity: Identity,
         keeper: PoolKeeper,
+        plans: Plans,
         lifecycle: Lifecycle,
         online: Callable[[int], bool] = lambda _member_id: True,
     ) -> None:
@@ -58,6 +62,7 @@ class StoragePoolService:
         self._database = database
         self._identity = identity
         self._keeper = keeper
+        self._plans = plans
 
     # -- reading ------------------------------------------------------------------------------------------------------
 
@@ -183,17 +188,12 @@ class StoragePoolService:
         )
         clustered = ConflictError("This server has become part of a cluster, try again")
         try:
-            await commit(self._consensus, transaction, refusals={"clustered": clustered})
+            await self._plans.carry_out(CREATE, MADE, transaction, {UNDO: ALONE}, {"clustered": clustered})
         except DuplicateError:
             row = queries.pool(self._database, post.name)
             if row is None or row.state is not ShareState.PENDING or row.driver != post.driver:
                 raise ConflictError("The storage pool already exists: The record already exists") from None
-        row = self._row(post.name)
-        try:
-            await self._keeper.make(row)
-        except BaseException:
-            await commit(self._consensus, transactions.forget_pool(row.id))
-            raise
+            await self._plans.carry_out(CREATE, row.id, NOTHING, {UNDO: ALONE})
 
     async def adopt(self, post: PoolsPost, caller: Caller | None = None) -> None:
         """Write down a pool that is there already, with whatever is in it. Raises BadRequestError, ConflictError, MemberError."""
@@ -248,8 +248,8 @@ class StoragePoolService:
         self._require_online(names)
         description = row.description if post.description is None else post.description
         defined = transactions.define_pool_config(row.id, row.name, description, shared)
-        await commit(self._consensus, defined, refusals={"created": MemberError("The storage pool is already created")})
-        await self._make_or_undo(row.id, row.name, forget=False)
+        refusals = {"created": MemberError("The storage pool is already created")}
+        await self._plans.carry_out(CREATE, row.id, defined, refusals=refusals)
 
     async def _create_at_once(self, post: PoolsPost, shared: Config, local: Config) -> None:
         if local:
@@ -261,23 +261,15 @@ class StoragePoolService:
         )
         others = ConflictError("The members of the cluster are changing, try again")
         try:
-            await commit(self._consensus, transaction, refusals={"members": others})
+            await self._plans.carry_out(CREATE, MADE, transaction, {UNDO: FORGET}, {"members": others})
         except DuplicateError:
             raise MemberError("The storage pool is already created") from None
-        await self._make_or_undo(self._row(post.name).id, post.name, forget=True)
 
     def _require_online(self, members: Iterable[int]) -> None:
         """Raise MemberError when a member that has to make or remove its share isn't there."""
         for member_id in members:
             if not self._online(member_id):
                 raise peer_down(member_address(self._database, member_id))
-
-    async def _make_or_undo(self, pool_id: int, name: str, *, forget: bool) -> None:
-        try:
-            await self._keeper.made_everywhere(pool_id)
-        except ApiError:
-            await self._keeper.undone_everywhere(pool_id, forget=forget)
-            raise
 
     # -- changing -----------------------------------------------------------------------------------------------------
 
@@ -379,8 +371,7 @@ class StoragePoolService:
             raise BadRequestError(_IN_USE)
         self._require_online(row.members)  # otherwise nothing is removed anywhere
         refusals = {"in_use": BadRequestError(_IN_USE), "gone": NotFoundError(_NOT_FOUND)}
-        await commit(self._consensus, transactions.retire_pool(row.id, name), refusals=refusals)
-        await self._keeper.removed_everywhere(row.id)
+        await self._plans.carry_out(DELETE, row.id, transactions.retire_pool(row.id, name), refusals=refusals)
         self._tell("storage-pool-deleted", name, caller, target)
 
 

@@ -13,9 +13,11 @@ from msgspec import Struct
 
 from incus_actors.model.transaction import Value
 from incus_actors.state.reader import Reader, has_table, json_object
+from incus_actors.state.schema import current_version
 
 #: What a plan can be about, and the column that says about which one.
-SUBJECTS: Final = ("instance", "instance_snapshot", "volume", "volume_snapshot", "member")
+SUBJECTS: Final = ("instance", "instance_snapshot", "volume", "volume_snapshot", "member", "storage_pool", "network")
+_SINCE_SCHEMA: Final = {"storage_pool": 9, "network": 9}  #: the others came with the table
 #: The step of a plan that is over: its row only says, to the operation that waits for it, what came of it.
 ENDED: Final = "(ended)"
 #: The word for an object whose plan is of this sort ("instance.create"); it can't be used meanwhile.
@@ -41,9 +43,9 @@ class PlanRow(Struct, frozen=True):
     error: str = ""
 
 
-def there(db: Reader) -> bool:
-    """Return whether the database has plans yet."""
-    return has_table(db, "plans")
+def there(db: Reader, subject: str = "") -> bool:
+    """Return whether the database has plans yet, and such about `subject`."""
+    return has_table(db, "plans") and (subject not in _SINCE_SCHEMA or current_version(db) >= _SINCE_SCHEMA[subject])
 
 
 def plans(db: Reader) -> list[PlanRow]:
@@ -82,7 +84,7 @@ def id_for(db: Reader, operation: str) -> int | None:
 
 def about(db: Reader, subject: str, subject_id: int) -> PlanRow | None:
     """Return the plan about one object; there is at most one."""
-    return next(iter(_load(db, f"{subject}_id = ?", (subject_id,))), None)
+    return next(iter(_load(db, f"{subject}_id = ?", (subject_id,), subject)), None)
 
 
 def phases(db: Reader, subject: str) -> dict[int, str]:
@@ -94,12 +96,13 @@ def phases(db: Reader, subject: str) -> dict[int, str]:
     return {subject_id: phase for subject_id, phase in found.items() if phase}
 
 
-def _load(db: Reader, where: str, params: tuple[Value, ...]) -> list[PlanRow]:
-    if not there(db):
+def _load(db: Reader, where: str, params: tuple[Value, ...], about: str = "") -> list[PlanRow]:
+    if not there(db, about):
         return []
     found = []
     for row in db.query(f"SELECT * FROM plans WHERE step <> ? AND {where} ORDER BY id", (ENDED, *params)):
-        subject = next((name for name in SUBJECTS if row[f"{name}_id"] is not None), "")
+        columns = row.keys()
+        subject = next((name for name in SUBJECTS if f"{name}_id" in columns and row[f"{name}_id"] is not None), "")
         found.append(
             PlanRow(
                 id=row["id"],
@@ -129,6 +132,8 @@ _TITLES: Final = {
     "volume_snapshot": "SELECT 'snapshot ' || v.name || '/' || s.name FROM storage_volumes_snapshots s"
     " JOIN storage_volumes v ON v.id = s.storage_volume_id WHERE s.id = ?",
     "member": "SELECT 'member ' || name FROM nodes WHERE id = ?",
+    "storage_pool": "SELECT 'storage pool ' || name FROM storage_pools WHERE id = ?",
+    "network": "SELECT 'network ' || name FROM networks WHERE id = ?",
 }
 
 

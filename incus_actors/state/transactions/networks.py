@@ -39,7 +39,7 @@ ADDRESSES_SQL = _ADDRESSES
 
 def _new(name: str, kind: int, description: str) -> Statement:
     return Statement(
-        "INSERT INTO networks (project_id, name, description, state, type) VALUES (1, ?, ?, ?, ?)",
+        "INSERT INTO networks (project_id, name, description, state, type) VALUES (1, ?, ?, ?, ?) RETURNING id",
         (name, description, PENDING, kind),
     )
 

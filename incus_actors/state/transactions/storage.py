@@ -66,7 +66,7 @@ def define_pool(
     return Transaction(
         statements=(
             Statement(
-                "INSERT INTO storage_pools (name, driver, description, state) VALUES (?, ?, ?, ?)",
+                "INSERT INTO storage_pools (name, driver, description, state) VALUES (?, ?, ?, ?) RETURNING id",
                 (name, driver, description, CREATED if is_made else PENDING),
             ),
             *_shared(name, shared),
@@ -136,7 +136,7 @@ def define_pool_everywhere(
     return Transaction(
         statements=(
             Statement(
-                "INSERT INTO storage_pools (name, driver, description, state) VALUES (?, ?, ?, ?)",
+                "INSERT INTO storage_pools (name, driver, description, state) VALUES (?, ?, ?, ?) RETURNING id",
                 (name, driver, description, PENDING),
             ),
             *_shared(name, shared),

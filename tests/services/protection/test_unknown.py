@@ -11,6 +11,7 @@ import pytest
 from instance_kit import Machine, machines
 
 from incus_actors.actors.host import STORAGE_PATH
+from incus_actors.actors.plans.plans import Plans
 from incus_actors.errors import MemberError
 from incus_actors.model.instances import InstanceSnapshotsPost, InstanceStatePut
 from incus_actors.model.resources import PoolsPost
@@ -36,7 +37,9 @@ def unknown(machine: Machine) -> UnknownVolumes:
     about = {"consensus": server.consensus, "database": server.database, "identity": server.identity}
     backend = StorageActorPools(server.actors.ref(STORAGE_PATH))
     keeper = PoolKeeper(**about, backend=backend, drivers=frozenset({"dir"}))
-    pools = StoragePoolService(**about, keeper=keeper, lifecycle=machine.host.lifecycle)
+    pools = StoragePoolService(
+        **about, keeper=keeper, plans=Plans(machine.host, server.actors), lifecycle=machine.host.lifecycle
+    )
     return UnknownVolumes(machine.host, server.actors, machine.instances.imports, pools)
 
 

@@ -15,6 +15,7 @@ from incus_actors.actors.networks.messages import NETWORKS_PATH, CollectLeases
 from incus_actors.actors.networks.specs import nics_on
 from incus_actors.actors.runtime.system import ActorSystem
 from incus_actors.domain.networks.networks import slaac_address
+from incus_actors.domain.project_rules import network_allowed
 from incus_actors.errors import ApiError, MemberError
 from incus_actors.model.config_values import is_true
 from incus_actors.model.network_keys import dhcp_enabled
@@ -23,6 +24,7 @@ from incus_actors.model.resources import NetworkAllocation, NetworkLease
 from incus_actors.services.networks.forwards import cidr
 from incus_actors.services.networks.forwards import url as forward_url
 from incus_actors.services.networks.networks import NetworkService
+from incus_actors.services.projects.guard import config_of
 from incus_actors.services.urls import url_of
 from incus_actors.state.queries import forwards as forward_queries
 from incus_actors.state.queries import instances as instance_queries
@@ -117,8 +119,10 @@ class NetworkLeases:
 
     async def _allocations(self, project: str | None) -> list[NetworkAllocation]:
         owner = None if project is None else self._networks.owner(project)
-        found = []
+        found, asking = [], {} if project is None else config_of(self._database, project)
         for row in queries.networks(self._database, owner.id if owner else None):
+            if not network_allowed(asking, row.name, managed=True):
+                continue
             for version in (4, 6):
                 value = row.config.get(f"ipv{version}.address")
                 if subnet_of(value) is not None:

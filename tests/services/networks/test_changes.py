@@ -270,5 +270,11 @@ async def test_leases_and_allocations(kit):
         ("10.50.0.7/32", "instance", True, "/1.0/instances/c1"),
         ("fd42::1266:6aff:feb2:648e/128", "instance", False, "/1.0/instances/c1"),
     ]
+    await kit.sql(
+        "INSERT INTO projects (id, name, description) VALUES (7, 'p', '')",
+        "INSERT INTO projects_config (project_id, key, value)"
+        " VALUES (7, 'restricted', 'true'), (7, 'restricted.networks.access', 'other')",
+    )
+    assert await kit.services.network_leases.allocations(["p"]) == [], "nothing of networks that are closed to it"
     await create(kit, "mv", {"parent": "eth9"}, "macvlan")
     assert await text_of(kit.services.network_leases.leases("default", "mv"), MemberError) == "Not implemented"

@@ -8,9 +8,11 @@ import struct
 
 import pytest
 from drivers_kit import stream
+from msgspec.structs import replace
 
-from incus_actors.drivers import file_access
+from incus_actors.drivers import cgroups, file_access
 from incus_actors.drivers.file_access import NewFile, new_fields, path_fields
+from incus_actors.drivers.lxc.config import files_group
 from incus_actors.errors import BadRequestError, NotFoundError
 from incus_actors.tasks import let_others, spawn
 
@@ -110,6 +112,22 @@ async def test_device_nodes_stay_shut(lxc_machine):
             await lxc_machine.driver.start(spec)
         with pytest.raises(Exception, match="neither a file nor a directory"):
             await read(lxc_machine, spec, "/root/zero")
+
+
+async def test_what_is_pushed_into_memory_has_the_limit_of_the_instance(lxc_machine):
+    """A tenant filled the host's memory through a tmpfs of his container: it was charged to nobody."""
+    spec = replace(await lxc_machine.create("f6", limits_memory="32MiB"), restricted=True)
+    await lxc_machine.driver.start(spec)
+    assert (await lxc_machine.run(spec, "sh", "-c", "mkdir /m && mount -t tmpfs none /m"))[0] == 0
+    await write(lxc_machine, spec, bytes(20 << 20), path="/m/one")
+    layout, group = lxc_machine.driver._host.layout, files_group(lxc_machine.driver._host.parent, spec)
+    used = cgroups.counters(layout, group)
+    assert used.memory_limit_bytes == 32 << 20
+    assert used.memory_usage_bytes >= 20 << 20
+    await lxc_machine.driver.apply_limits(replace(spec, config={**spec.config, "limits.memory": "64MiB"}))
+    await write(lxc_machine, spec, bytes(20 << 20), path="/m/two")
+    await lxc_machine.driver.stop(spec, force=True)
+    assert not layout.directory("memory", group).exists()
 
 
 async def test_a_session_ends_with_the_instance(machine):

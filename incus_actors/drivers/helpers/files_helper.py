@@ -136,6 +136,9 @@ def enter(fields: list[tuple[str, str]]) -> None:
     maps = {name: lines for name, lines in maps.items() if lines}
     time.gmtime(0)  # reads the time zone: not that of the instance
     "".encode("ascii"), b"".decode("latin-1")
+    if "group" in one:
+        with open(one["group"], "wb", 0) as group:
+            group.write(b"0")
     import_nothing()
     own_users = one["users"] == "own"
     if "pidfd" in one:

@@ -38,6 +38,8 @@ async def open_files(
         except OSError as error:
             raise DriverError("The instance is stopping") from error
         given = [*owner_fields(own_users=own_users), *fields]
+        if group := host.files_memory(running):
+            given.append(("group", str(group)))
         return await helpers.begin(spec.instance_dir, command, given, pidfd=running.init_pidfd)
     mapped = () if spec.privileged else (spec.idmap or idmap.default_idmap())
     map_mount = bool(mapped) and host.owners.on_disk(spec.volume_dir) == (0, 0)

@@ -96,6 +96,11 @@ def lease_group(parent: str, disk_name: str) -> str:
     return f"{parent}/g-{disk_name}"
 
 
+def files_group(parent: str, spec: InstanceSpec) -> str:
+    """Return the control group of the helpers at its files. Not the instance's own: that may be frozen, and ends with its init."""
+    return f"{parent}/f-{spec.disk_name}"
+
+
 def monitor_group(parent: str, spec: InstanceSpec) -> str:
     """Return the control group of its liblxc monitor."""
     return f"{parent}/m-{spec.disk_name}"

@@ -227,7 +227,7 @@ class LxcDriver:
             await load_modules(spec.config.get("linux.kernel_modules", ""))
             files = changed_files(running.spec.config, spec.config, self._host.machine(), spec.disk_name)
             try:
-                await cgroups.write_limits(self._host.layout, running.group, files)
+                await self._host.write_limits(running, files)
             except (OSError, DriverError) as error:
                 log.warning("%s: its limits can't be written: %s", spec.name, error)
                 raise DriverError("setting cgroup item for the container failed") from error

@@ -11,7 +11,7 @@ import contextlib
 import os
 import re
 import subprocess
-from collections.abc import AsyncIterator, Iterator
+from collections.abc import AsyncIterator, Iterator, Mapping
 from pathlib import Path
 
 from incus_actors.drivers import cgroups, idmap, measured, processes
@@ -20,7 +20,14 @@ from incus_actors.drivers.child import Child, run_helper
 from incus_actors.drivers.commands import program, run
 from incus_actors.drivers.limits import Machine, cpu_time_ns
 from incus_actors.drivers.lxc import nodes as lxc_nodes
-from incus_actors.drivers.lxc.config import LxcMachine, container_group, lease_group, monitor_group, nic_parent
+from incus_actors.drivers.lxc.config import (
+    LxcMachine,
+    container_group,
+    files_group,
+    lease_group,
+    monitor_group,
+    nic_parent,
+)
 from incus_actors.drivers.lxc.guard_process import run_directory
 from incus_actors.drivers.lxc.running import RunningContainer
 from incus_actors.drivers.measured import FileSystem, Measured
@@ -190,9 +197,40 @@ class LxcHost:
                 except OSError as error:
                     raise DriverError(f"Failed to change {name} of {spec.name}: {error.strerror}") from error
 
+    def files_memory(self, running: RunningContainer) -> Path | None:
+        """Return the file by which a helper at a container's files enters a group that has as much memory as the container: what it writes
+        into a tmpfs there is charged to the writer. None if that isn't in a restricted project, or has no limit. Raises DriverError."""
+        group = files_group(self.parent, running.spec)
+        directory = self.layout.directory("memory", group)
+        limit = cgroups.counters(self.layout, running.group).memory_limit_bytes
+        if directory is None or not limit or not running.spec.restricted:
+            return None
+        try:
+            directory.mkdir(exist_ok=True)
+            if not cgroups.counters(self.layout, group).memory_limit_bytes:  # it is new
+                (directory / self._memory_limit).write_text(str(limit))
+        except OSError as error:
+            raise DriverError(f"The memory for the files of {running.spec.name} can't be limited: {error}") from error
+        return directory / "cgroup.procs"
+
+    async def write_limits(self, running: RunningContainer, files: Mapping[str, str]) -> None:
+        """Write limits of a running container; that of its memory holds for `files_memory`, too. Raises DriverError, OSError."""
+        group, name = files_group(self.parent, running.spec), self._memory_limit
+        directory = self.layout.directory("memory", group)
+        if name in files and directory is not None and directory.is_dir():
+            await cgroups.write_limits(self.layout, group, {name: files[name]})
+            used = cgroups.counters(self.layout, group)
+            if 0 < used.memory_limit_bytes < used.memory_usage_bytes:  # version 2 takes such a limit
+                raise DriverError("files that were pushed into its memory need more")
+        await cgroups.write_limits(self.layout, running.group, files)
+
+    @property
+    def _memory_limit(self) -> str:
+        return "memory.limit_in_bytes" if "memory" in self.layout.v1 else "memory.max"
+
     async def remove_groups(self, spec: InstanceSpec, *, kill: bool = False) -> None:
         """Remove the groups of an instance that does not run. Raises DriverError if the kernel will not."""
-        groups = (self.group(spec), monitor_group(self.parent, spec))
+        groups = (self.group(spec), monitor_group(self.parent, spec), files_group(self.parent, spec))
         if not any((root / group).exists() for root in self.layout.roots() for group in groups):
             return
         for group in groups:

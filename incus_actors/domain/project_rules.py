@@ -214,6 +214,8 @@ def _nic_problem(project: Config, device: Mapping[str, str]) -> str:
         return "Network devices are forbidden"
     if rule == "managed" and not device.get("network"):
         return "Only managed network devices are allowed"
+    if rule == "managed" and device.get("host_name"):  # whoever needs that name next would not start
+        return 'Choosing "host_name" is forbidden: it needs restricted.devices.nic=allow'
     network, accessible = device.get("network") or device.get("parent", ""), _accessible(project)
     if network and accessible is not None and network not in accessible:
         return NETWORK_NOT_ALLOWED

@@ -38,6 +38,10 @@ FORBIDDEN_CONFIG = [
 FORBIDDEN_DEVICES = [
     ({"type": "disk", "source": "/tmp", "path": "/x"}, "Attaching disks not backed by a pool is forbidden"),
     ({"type": "nic", "nictype": "bridged", "parent": "lo"}, "Only managed network devices are allowed"),
+    (
+        {"type": "nic", "network": "br0", "host_name": "veth0a1b2c3d"},
+        'Choosing "host_name" is forbidden: it needs restricted.devices.nic=allow',
+    ),
     ({"type": "gpu"}, "GPU devices are forbidden"),
     ({"type": "unix-char", "path": "/dev/null"}, "Unix character devices are forbidden"),
     ({"type": "unix-block", "path": "/dev/null"}, "Unix block devices are forbidden"),

@@ -77,6 +77,11 @@ class Crowd:
         if visit is not None:
             visit.known, visit.since = False, time.monotonic()
 
+    def end(self, fd: int, reason: str) -> None:
+        """Break a connection, if it is still there."""
+        if fd in self._visits:
+            self._break(fd, reason)
+
     def look(self) -> None:
         """Break what is silent, what sends a message without an end, and what doesn't read."""
         now = time.monotonic()

@@ -10,6 +10,7 @@ import asyncio
 import logging
 import os
 import secrets
+import time
 from collections import Counter
 from collections.abc import Callable, Collection
 from pathlib import Path
@@ -39,6 +40,7 @@ _log = logging.getLogger(__name__)
 _UNIX_PATH_MAX: Final = 107
 _DOMAIN: Final = "scripting"
 _HANDSHAKE_MS: Final = 5000
+_BARRED_S: Final = 60.0
 
 
 class LocalUsers:
@@ -58,6 +60,9 @@ class LocalUsers:
         """Return the caller."""
         return self._user_caller(int(name))
 
+    def bar(self, name: str) -> None:
+        """Do nothing: who may open the socket is trusted with everything."""
+
 
 class TrustedKeys(Allowlist):
     """Keys of the trust store, as of now; what ZAP asks, and each message after it."""
@@ -65,9 +70,12 @@ class TrustedKeys(Allowlist):
     def __init__(self, access: Access) -> None:
         super().__init__()
         self._access = access
+        self._barred_until: dict[str, float] = {}
 
     def member_of(self, key_hex: str) -> int | None:
         """Return something if this key may connect."""
+        if time.monotonic() < self._barred_until.get(key_hex, 0):
+            return None
         return 1 if self._access.script_caller(key_hex, "").trusted else None
 
     def name_of(self, frame: zmq.Frame) -> str:
@@ -80,6 +88,10 @@ class TrustedKeys(Allowlist):
     def caller(self, name: str) -> Caller:
         """Return the caller with the rights of now."""
         return self._access.script_caller(*name.split(" ", 1))
+
+    def bar(self, name: str) -> None:
+        """Refuse new connections with this key for a minute."""
+        self._barred_until[name.partition(" ")[0]] = time.monotonic() + _BARRED_S
 
 
 class Door:

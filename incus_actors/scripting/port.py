@@ -41,6 +41,7 @@ _log = logging.getLogger(__name__)
 
 SESSIONS_MAX: Final = 4096
 READ_AT_ONCE: Final = 16  #: messages, each of up to a MiB, before others have their turn
+PARTS_AT_ONCE: Final = 256
 LINGER_MS: Final = 200
 ANSWER_S: Final = 2.0
 CHANGES_OF_TRUST: Final = ("certificates.delete", "certificates.replace", "certificates.update")
@@ -55,6 +56,9 @@ class Doorkeeper(Protocol):
 
     def caller(self, name: str) -> Caller:
         """Return the caller with the rights of now."""
+
+    def bar(self, name: str) -> None:
+        """Let no new connection of this caller in for a while."""
 
 
 class _Seat(msgspec.Struct, eq=False):
@@ -152,20 +156,39 @@ class Port:
     # -- one message ------------------------------------------------------------------------------------------------
 
     def _read(self) -> bool:
+        if self.socket.getsockopt(zmq.RCVMORE):
+            self._discard()
+            return True
         try:
-            frames = self.socket.recv_multipart(zmq.DONTWAIT, copy=False)
+            identity = self.socket.recv(zmq.DONTWAIT)
         except zmq.Again:
             return False
-        identity, fd = frames[0].bytes, int(frames[-1].get(zmq.SRCFD))
+        frame = self.socket.recv(zmq.DONTWAIT, copy=False)
+        fd = int(frame.get(zmq.SRCFD))
         try:
-            if len(frames) != 2:
+            if frame.more:
+                if not self._discard():
+                    self._bar(frame, fd)
                 raise BrokenRulesError("a message has one part")
-            self._take(identity, frames[1], fd)
+            self._take(identity, frame, fd)
         except (msgspec.DecodeError, RecursionError, UnicodeDecodeError) as error:
             self._refuse(identity, f"not understood: {error}", fd)
         except BrokenRulesError as error:
             self._refuse(identity, str(error), fd)
         return True
+
+    def _discard(self) -> bool:
+        """Drop some parts of the message that is being read; return whether those were its last. It may have half a million."""
+        for _ in range(PARTS_AT_ONCE):
+            if not self.socket.recv(zmq.DONTWAIT, copy=False).more:
+                return True
+        return False
+
+    def _bar(self, frame: zmq.Frame, fd: int) -> None:
+        """No other script is heard until such a message is through: who sends one can't send the next."""
+        self._doorkeeper.bar(self._doorkeeper.name_of(frame))
+        if self.crowd is not None:
+            self.crowd.end(fd, "a message of many parts")
 
     def _take(self, identity: bytes, frame: zmq.Frame, fd: int) -> None:
         message = from_script(frame.bytes)

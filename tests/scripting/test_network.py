@@ -15,6 +15,7 @@ from incus_actors.client import DisconnectedError, RefusedError, connect
 from incus_actors.client.keys import parse_key
 from incus_actors.rest.routes.server import certificate_routes
 from incus_actors.scripting.crowd import STRANGERS_MAX, Crowd
+from incus_actors.scripting.port import PARTS_AT_ONCE, Port
 
 pytestmark = pytest.mark.skipif(os.geteuid() != 0, reason="unpacks images with owners: run as root")
 
@@ -124,6 +125,37 @@ async def test_the_next_member_is_found_by_itself(tmp_path):
         images = await c.call("images.list")
         assert len(images) == 1
         await c.__aexit__(None, None, None)
+
+
+async def test_a_message_of_many_parts_is_read_in_pieces_and_bars_its_key(member, monkeypatch):
+    """400,000 empty ones took the event loop for seconds."""
+    address, hostile, other = await member.listen(), await member.trust(["default"]), await member.trust(["default"])
+    parts, most, recv, read = 0, 0, zmq.Socket.recv, Port._read
+
+    def counted_recv(self, *arguments, **options):
+        nonlocal parts
+        parts += 1
+        return recv(self, *arguments, **options)
+
+    def counted_read(self):
+        nonlocal parts, most
+        parts = 0
+        try:
+            return read(self)
+        finally:
+            most = max(most, parts)
+
+    async with connect(address, key=other) as c, connect(address, key=hostile) as sender:
+        monkeypatch.setattr(zmq.Socket, "recv", counted_recv)
+        port = member.door._network.port
+        monkeypatch.setattr(port._pump, "_read_one", lambda: counted_read(port))
+        sender.link._line._socket.send_multipart([b""] * 5000)
+        await until(lambda: member.door.counters["refused"])
+        assert await c.instances() == []
+        assert PARTS_AT_ONCE <= most <= PARTS_AT_ONCE + 2
+        with pytest.raises(DisconnectedError, match="not trusted"):
+            async with connect(address, key=hostile):
+                pass
 
 
 def test_a_message_without_an_end_is_cut_off():

@@ -41,6 +41,7 @@ DEVICE_NAMES: Final = {number: name for name, number in DEVICE_TYPES.items()}
 #: Types of devices that may come and go while an instance runs.
 PLUGGABLE: Final = frozenset({"disk", "nic", "proxy", "unix-block", "unix-char"}) | CHOSEN
 DEVICES_MAX: Final = 1000
+ADDRESSES_MAX: Final = 2000
 SUPPORTED_TYPES: Final = PLUGGABLE | {"none"}  #: the others are known, but no driver can give them
 OF_MACHINES: Final = frozenset({"disk", "nic", "none", "proxy", "tpm"})
 INSTANCE_TYPES: Final = {0: "container", 1: "virtual-machine"}
@@ -137,9 +138,12 @@ def check_profile_devices(devices: Devices, networks: Networks, *, project: str 
 
 
 def _check_number(devices: Devices) -> None:
-    """Each nic is compared with all others, and nobody else is answered meanwhile."""
+    """Each nic is compared with all others, each route is parsed, and nobody else is answered meanwhile."""
     if len(devices) > DEVICES_MAX:
         raise BadRequestError(f"Too many devices: {len(devices)}, {DEVICES_MAX} may be")
+    options = (option for device in devices.values() for option in device.items())
+    if sum(value.count(",") for name, value in options if name.startswith(("ipv4.", "ipv6."))) > ADDRESSES_MAX:
+        raise BadRequestError(f"Too many addresses and routes in devices: {ADDRESSES_MAX} may be")
 
 
 def check_each_device(devices: Devices, networks: Networks | None, project: str, instance_type: str) -> None:

@@ -23,6 +23,7 @@ COMPUTED: Final = (
     "user.actors.ha.state",
     "user.actors.ha.loss",
 )  #: shown with instances; what a client sends back is left out
+_LIMIT_CHARACTERS_MAX: Final = 2048  #: lists of processors are read for each instance of every list
 
 
 class ConfigError(ValueError):
@@ -197,6 +198,8 @@ def validate_instance_config(
             if profile:
                 raise ConfigError("Image keys can only be set on instances")
             continue
+        if key.startswith("limits.") and len(config[key]) > _LIMIT_CHARACTERS_MAX:
+            raise ConfigError(f"The value of {key} is longer than {_LIMIT_CHARACTERS_MAX} characters")
         if key.startswith("limits.kernel."):
             continue
         spec = find("instance", key)

@@ -179,10 +179,7 @@ class Port:
 
     def _discard(self) -> bool:
         """Drop some parts of the message that is being read; return whether those were its last. It may have half a million."""
-        for _ in range(PARTS_AT_ONCE):
-            if not self.socket.recv(zmq.DONTWAIT, copy=False).more:
-                return True
-        return False
+        return any(not self.socket.recv(zmq.DONTWAIT, copy=False).more for _ in range(PARTS_AT_ONCE))
 
     def _bar(self, frame: zmq.Frame, fd: int) -> None:
         """No other script is heard until such a message is through: who sends one can't send the next."""

@@ -111,6 +111,8 @@ def test_devices_that_are_fine():
     check_own_devices({"n": {"type": "none"}})
     with pytest.raises(BadRequestError, match="Too many devices"):  # each is compared with all others
         check_own_devices({f"n{number}": {"type": "nic"} for number in range(30_000)})
+    with pytest.raises(BadRequestError, match="Too many addresses and routes"):
+        canonical_devices({name: {"ipv6.routes": ",".join(["::/9"] * 1500)} for name in ("eth0", "eth1")})
     with pytest.raises(BadRequestError, match="Too many devices"):  # before any is looked at
         canonical_devices({f"n{number}": {} for number in range(30_000)})
     with pytest.raises(BadRequestError, match='Invalid device type ""'):

@@ -229,3 +229,10 @@ def test_volumes_have_the_keys_of_their_content_and_driver(config, driver, conte
 def test_patch_merges_and_empty_means_unset():
     assert keys.merged({"a": "1", "b": "2"}, {"b": "", "c": "3"}.items()) == {"a": "1", "c": "3"}
     assert keys.without_empty(None) == {}
+
+
+def test_a_limit_is_short() -> None:
+    """60,000 ranges of processors were taken, and read again for each list of instances."""
+    validate_instance_config({"limits.cpu": ",".join(map(str, range(0, 512, 2)))})
+    with pytest.raises(ConfigError, match="longer than"):
+        validate_instance_config({"limits.cpu": ",".join(["0-1"] * 60_000)})

@@ -9,7 +9,7 @@ from __future__ import annotations
 import asyncio
 import logging
 import random
-from collections.abc import Callable, Coroutine
+from collections.abc import Callable, Coroutine, Iterable
 from typing import Any, Final, TypeVar
 
 T = TypeVar("T")
@@ -47,6 +47,21 @@ def next_turn(now_s: float, interval_s: float) -> float:
 async def let_others() -> None:
     """Let the event loop do whatever else is due: between the portions of something long."""
     await asyncio.sleep(0)
+
+
+async def gather_in_turns(works: Iterable[Coroutine[Any, Any, T]]) -> list[T]:
+    """Return what `asyncio.gather` does, but begin one in each turn of the event loop: hundreds that begin together hold it for the sum of
+    their first steps."""
+    begun: list[asyncio.Task[T]] = []
+    try:
+        for work in works:
+            begun.append(spawn(work, name=work.__qualname__))
+            await let_others()
+    except BaseException:
+        for task in begun:
+            task.cancel()
+        raise
+    return await asyncio.gather(*begun)
 
 
 def running() -> list[str]:

@@ -52,3 +52,15 @@ async def test_a_task_is_held_without_a_reference() -> None:
     tasks.spawn(work(), name="held")
     gc.collect()
     await asyncio.wait_for(done.wait(), 60)
+
+
+async def test_what_is_gathered_in_turns_lets_others_in_between() -> None:
+    order: list[str] = []
+
+    async def work(number: int) -> int:
+        order.append("work")
+        asyncio.get_running_loop().call_soon(order.append, "other")
+        return number
+
+    assert await tasks.gather_in_turns(work(number) for number in range(3)) == [0, 1, 2]
+    assert order[:5] == ["work", "other", "work", "other", "work"]

@@ -233,6 +233,6 @@ def test_patch_merges_and_empty_means_unset():
 
 def test_a_limit_is_short() -> None:
     """60,000 ranges of processors were taken, and read again for each list of instances."""
-    validate_instance_config({"limits.cpu": ",".join(map(str, range(0, 512, 2)))})
-    with pytest.raises(ConfigError, match="longer than"):
-        validate_instance_config({"limits.cpu": ",".join(["0-1"] * 60_000)})
+    keys.validate_instance_config({"limits.cpu": ",".join(map(str, range(0, 512, 2)))})
+    with pytest.raises(keys.ConfigError, match="longer than"):
+        keys.validate_instance_config({"limits.cpu": ",".join(["0-1"] * 60_000)})

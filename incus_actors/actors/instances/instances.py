@@ -50,6 +50,7 @@ from incus_actors.state.queries import instances as queries
 from incus_actors.state.queries.instances import InstanceRecord
 from incus_actors.state.transactions import instances as transactions
 from incus_actors.state.transactions.plans import TOPIC as PLANS
+from incus_actors.tasks import gather_in_turns
 
 _log = logging.getLogger(__name__)
 
@@ -265,7 +266,7 @@ class InstancesSupervisor(Actor):
             and not record.phase
             and driver.status(self._host.status_spec(record)) in _MAKES_SENSE.get(message.action, ())
         ]
-        results = await asyncio.gather(*(self._change_one(record, message) for record in wanted))
+        results = await gather_in_turns(self._change_one(record, message) for record in wanted)
         return [result for result in results if result]
 
     async def _change_one(self, record: InstanceRecord, message: ChangeAll) -> str:
@@ -283,7 +284,7 @@ class InstancesSupervisor(Actor):
         if not message.devices:
             followers = self._followers()
             ids = [instance_id for instance_id in ids if instance_id in followers]
-        texts = await asyncio.gather(*(self._follow_one(instance_id, message.devices) for instance_id in ids))
+        texts = await gather_in_turns(self._follow_one(instance_id, message.devices) for instance_id in ids)
         return [[instance_id, text] for instance_id, text in zip(ids, texts, strict=True) if text]
 
     def _followers(self) -> set[int]:

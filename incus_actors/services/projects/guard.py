@@ -21,6 +21,7 @@ from incus_actors.domain.project_rules import Subject
 from incus_actors.errors import MemberError
 from incus_actors.model.config_values import parse_size
 from incus_actors.model.transaction import NOTHING, Transaction, joined
+from incus_actors.state.queries import devices as device_queries
 from incus_actors.state.queries import disk_sizes as size_queries
 from incus_actors.state.queries import instance_snapshots as snapshot_queries
 from incus_actors.state.queries import instances as queries
@@ -226,9 +227,26 @@ def check_creation(db: Reader, project: str, new: Subject, given: Config) -> Tra
     rules.check_given(project, its.config, new, given)
     try:
         rules.check_restrictions(project, its.config, new)
-        return _take_for_instances(db, its, [new], [], present)
+        return joined(_take_devices(db, its, [new]), _take_for_instances(db, its, [new], [], present))
     except MemberError as error:
         raise MemberError(f"Failed checking if instance creation allowed: {error}") from None
+
+
+def _take_devices(db: Reader, project: _Project, new: Sequence[Subject]) -> Transaction:
+    """Return what must be in the transaction that makes instances these. Raises MemberError if the project's would have so many devices
+    that others wait while they are looked through: a profile gives its own to each."""
+    wanted = sum(max(len(one.devices) - device_queries.USUAL, 0) for one in new)
+    most = device_queries.further_max(db, project.id) if wanted else None
+    if most is None:
+        return NOTHING
+    there, names = device_queries.further(db, project.id), {one.name for one in new}
+    left = most - wanted - sum(count for name, count in there.items() if name not in names)
+    if left < 0:
+        raise MemberError(
+            f'The instances of project "{project.name}" would have too many devices: {most} may be together, besides'
+            f' {device_queries.USUAL} of each. An administrator can allow more by a larger "user.actors.database"'
+        )
+    return transactions.devices_at_most(project.id, sum(there.values()) + left)
 
 
 def check_updates(db: Reader, name: str, changes: Sequence[tuple[InstanceRecord, Config, Devices]]) -> Transaction:
@@ -276,12 +294,13 @@ def check_profile(db: Reader, owner: str, profile_id: int, layer: ProfileLayer) 
 
 def _check_changed(db: Reader, what: str, project: _Project, changed: Sequence[Subject]) -> Transaction:
     try:
+        devices = _take_devices(db, project, changed)
         for subject in changed:
             rules.check_restrictions(project.name, project.config, subject)
         if not changed or not limits.has_limits(project.config):
-            return NOTHING
+            return devices
         names = [subject.name for subject in changed]
-        return _take_for_instances(db, project, changed, names, _instances(db, project.name))
+        return joined(devices, _take_for_instances(db, project, changed, names, _instances(db, project.name)))
     except MemberError as error:
         raise MemberError(f"Failed checking if {what} update allowed: {error}") from None
 

@@ -11,6 +11,7 @@ from typing import Final
 
 from incus_actors.domain.project_limits import Growth
 from incus_actors.model.transaction import Guard, Statement, Transaction
+from incus_actors.state.queries.devices import FURTHER
 from incus_actors.state.transactions.unchanged import CHANGED
 
 INSTANCES: Final = "instances"  #: counts changes of a project's instances
@@ -41,6 +42,12 @@ def take(project_id: int, growth: Iterable[Growth], taken: Mapping[str, int]) ->
         guards.append(Guard(_FITS, seen, ((1,),), CHANGED))
         statements.append(Statement(_RAISE, (name, min(one.amount, _MOST))))
     return Transaction(tuple(statements), tuple(guards))
+
+
+def devices_at_most(project_id: int, most: int) -> Transaction:
+    """Return the guard that others haven't given the project's instances more devices meanwhile than fit. Conflict CHANGED."""
+    sql = f"SELECT IFNULL(SUM(further), 0) <= ? FROM ({FURTHER})"
+    return Transaction((), (Guard(sql, (most, project_id), ((1,),), CHANGED),))
 
 
 def changed(name: str) -> Transaction:

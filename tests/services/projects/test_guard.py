@@ -8,7 +8,7 @@ import pytest
 from gateway_kit import ScratchDatabase
 
 from incus_actors.domain.instances import ProfileLayer
-from incus_actors.domain.project_rules import CONFIG_MAX
+from incus_actors.domain.project_rules import CONFIG_MAX, Subject
 from incus_actors.errors import MemberError
 from incus_actors.services.projects import guard
 
@@ -49,3 +49,32 @@ def test_a_profile_is_checked_for_all_its_instances_at_once() -> None:
         guard.check_profile(db, "p", 9, ProfileLayer("large", {"user.y": "y" * (CONFIG_MAX // 2)}, {}))
     with pytest.raises(MemberError, match="forbidden"):
         guard.check_profile(db, "p", 9, ProfileLayer("large", {"security.privileged": "true"}, {}))
+
+
+def test_a_profile_gives_no_hundred_thousand_devices() -> None:
+    """900 in a profile of 200 instances kept their member from answering anybody for 20 s."""
+    db = ScratchDatabase()
+    db.add_member(1, "m1", "127.0.0.1:1")
+    db.execute("INSERT INTO projects (id, name) VALUES (7, 'p')")
+    for key, value in (("restricted", "true"), ("features.profiles", "true")):
+        db.execute("INSERT INTO projects_config (project_id, key, value) VALUES (7, ?, ?)", (key, value))
+    db.execute("INSERT INTO profiles (id, name, project_id) VALUES (9, 'wide', 7)")
+    for number in range(20):
+        db.add_instance(f"c{number}", 1, "p")
+        db.execute("INSERT INTO instances_profiles (instance_id, profile_id) SELECT MAX(id), 9 FROM instances")
+
+    def devices(count: int) -> dict[str, dict[str, str]]:
+        return {f"d{number}": {"type": "none"} for number in range(count)}
+
+    with pytest.raises(MemberError, match="too many devices: 8192 may be together"):
+        guard.check_profile(db, "p", 9, ProfileLayer("wide", {}, devices(900)))
+    guard.check_profile(db, "p", 9, ProfileLayer("wide", {}, devices(400)))
+    new = Subject("new", "container", {}, devices(400))
+    (meanwhile,) = guard.check_creation(db, "p", new, {}).guards
+    assert db.one(meanwhile.sql, meanwhile.parameters)[0] == 1
+    for name in devices(400):
+        db.execute("INSERT INTO profiles_devices (profile_id, name, type) VALUES (9, ?, 0)", (name,))
+    assert db.one(meanwhile.sql, meanwhile.parameters)[0] == 0, "who was checked before that is refused with his entry"
+    with pytest.raises(MemberError, match="too many devices"):
+        guard.check_creation(db, "p", new, {})
+    assert guard.check_creation(db, "p", Subject("new", "container", {}, devices(8)), {}).guards == ()

@@ -29,6 +29,7 @@ KEEPALIVE = b"keepalive"
 CONTROL = "control"
 CHUNK_BYTES = 64 << 10
 LINGER_S = 1.0  #: how long we wait for the peer to close first, so that nothing it hasn't read is reset
+_CONTROL_BYTES_MAX = 4096  #: megabytes of arguments would hold the event loop while they are read
 MESSAGE_BYTES_MAX = 16 << 20
 
 
@@ -338,6 +339,9 @@ _CONTROL = msgspec.json.Decoder(_Control)
 
 def parse_control(text: str | bytes) -> WindowResize | Signal | None:
     """Return what a control frame asks for; None (logged) for one that makes no sense, as a client can send anything."""
+    if len(text) > _CONTROL_BYTES_MAX:
+        _log.debug("control message of %d bytes ignored", len(text))
+        return None
     try:
         message = _CONTROL.decode(text)
         if message.command == "window-resize":

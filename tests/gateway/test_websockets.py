@@ -119,6 +119,7 @@ async def test_streams_of_a_process_that_ends_before_its_input() -> None:
         ('{"command":"window-resize","args":{"width":"1"}}', None),
         ('{"command":"window-resize","args":{"width":1,"height":2}}', None),
         ('{"command":"dance"}', None),
+        pytest.param('{"command":"signal","signal":9,"args":{"a":"%s"}}' % ("x" * 5000), None, id="long"),
         ("not json", None),
         ("", None),
     ],

@@ -10,7 +10,6 @@ from __future__ import annotations
 import hashlib
 import logging
 from collections.abc import Mapping
-from ipaddress import ip_network
 from pathlib import Path
 from typing import Any, Final, Protocol
 
@@ -28,6 +27,7 @@ from incus_actors.drivers.lxc.config import (
 )
 from incus_actors.drivers.networks import nft
 from incus_actors.drivers.networks.network_helper import NetworkHelper
+from incus_actors.drivers.networks.strangers import NA_STATION, NA_TARGET, no_neighbour, not_the_bridge
 from incus_actors.model.config_values import is_true
 from incus_actors.model.network_values import items, parse_address, parse_hwaddr, parse_network
 
@@ -53,11 +53,6 @@ _TUNED: Final = (
     SHARED,
     _PROJECT,
 )
-#: Where a neighbour advertisement says whose address is whose MAC address, whatever headers are before it.
-_NA_TARGET: Final = "@th,64,128"
-_NA_STATION: Final = "@th,208,48"
-#: For whom a request of DHCP wants an address.
-_DHCP_STATION: Final = "@th,288,48"
 _OWNER: Final = "owner"  #: whose the nic is, on its interface and in the names of its tables: anybody may choose a name
 _PLUGGED: Final = "plugged"  #: in the file: it came while the container ran, so liblxc does not know of it
 #: In the file, of an interface of the host: what it was like there.
@@ -375,7 +370,7 @@ def _chain(name: str, hook: str, rules: list[str]) -> list[str]:
 
 def _filters(nic: Nic) -> list[str]:
     """Only frames and packets with the nic's own addresses may come from it."""
-    rules = _among_strangers(nic[SHARED]) if nic.get(SHARED) else []
+    rules = not_the_bridge(nic[SHARED]) if nic.get(SHARED) else []
     if _PROJECT in nic:
         rules.append(nft.of_project(nic[_PROJECT]))
     hwaddr = parse_hwaddr(nic["hwaddr"]) if nic.get("hwaddr") else ""
@@ -385,10 +380,10 @@ def _filters(nic: Nic) -> list[str]:
         rules += [
             f"ether saddr != {hwaddr} drop",
             f"ether type arp arp saddr ether != {hwaddr} drop",
-            f"icmpv6 type nd-neighbor-advert {_NA_STATION} != 0x{hwaddr.replace(':', '')} drop",
+            f"icmpv6 type nd-neighbor-advert {NA_STATION} != 0x{hwaddr.replace(':', '')} drop",
         ]
     if hwaddr and nic.get(SHARED):
-        rules += _no_neighbour(hwaddr, nic[SHARED])
+        rules += no_neighbour(hwaddr, nic[SHARED])
     if four:
         rules += _only(nic, 4)
     if six:
@@ -399,40 +394,6 @@ def _filters(nic: Nic) -> list[str]:
     return rules
 
 
-def _among_strangers(addresses: str) -> list[str]:
-    """Nobody on the bridge gets an address or a way out from this nic, nor takes it for the bridge itself."""
-    rules = [
-        "udp sport { 67, 547 } drop",
-        "icmp type redirect drop",
-        "icmpv6 type { nd-router-advert, nd-redirect } drop",
-    ]
-    for address in map(parse_address, items(addresses) if addresses != "none" else ()):
-        if address.version == 4:
-            rules += [f"ether type arp arp saddr ip {address} drop", f"ether type ip ip saddr {address} drop"]
-        else:
-            rules += [
-                f"icmpv6 type nd-neighbor-advert {_NA_TARGET} == {hex(int(address))} drop",
-                f"ether type ip6 ip6 saddr {address} drop",
-            ]
-    return rules
-
-
-def _no_neighbour(hwaddr: str, addresses: str) -> list[str]:
-    """Nobody has more than one address from DHCP, nor says to have one that is made of another's MAC address. Whose those from DHCP are is
-    known where the bridge's own rules are."""
-    station = int(hwaddr.replace(":", ""), 16)
-    own = hex((station >> 24 ^ 1 << 17) << 40 | 0xFFFE << 24 | station & 0xFFFFFF)
-    rules = [
-        f"udp dport 67 {_DHCP_STATION} != {hex(station)} drop",  # each made-up client would take one
-        f"icmpv6 type nd-neighbor-advert @th,152,16 0xfffe @th,128,64 != {own} drop",
-        f"ether type arp meta mark set {nft.STRANGER}",
-    ]
-    bridge = map(parse_address, items(addresses) if addresses != "none" else ())
-    here = [ip_network((int(one), 64), strict=False) for one in bridge if one.version == 6]
-    subnets = ", ".join(["fe80::/10", *map(str, here)])
-    return [*rules, f"ip6 saddr {{ {subnets} }} @nh,152,16 0xfffe @nh,128,64 != {own} drop"]
-
-
 def _only(nic: Nic, version: int) -> list[str]:
     """Let through what comes from the nic's address and what is behind it; everything is dropped if it has none."""
     address, family = nic.get(f"ipv{version}.address", "none"), "ip" if version == 4 else "ip6"
@@ -441,7 +402,7 @@ def _only(nic: Nic, version: int) -> list[str]:
     found = parse_address(address)
     own = ", ".join([str(found), *(str(parse_network(route)) for route in items(nic.get(f"ipv{version}.routes")))])
     if version == 6:
-        target = f"@th,64,10 != 0x3fa {_NA_TARGET} != {hex(int(found))}"  # 0x3fa: fe80::/10
+        target = f"@th,64,10 != 0x3fa {NA_TARGET} != {hex(int(found))}"  # 0x3fa: fe80::/10
         return [
             f"icmpv6 type nd-neighbor-advert {target} drop",
             f"ether type ip6 ip6 saddr != {{ {own}, ::, fe80::/10 }} drop",

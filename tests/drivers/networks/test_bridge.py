@@ -343,6 +343,42 @@ async def test_no_project_fills_the_kernels_table_of_connections(driver, monkeyp
         assert await tracked(other, 7, "p2", 10000, 4) == 4
 
 
+#: Asks for addresses as clients whose names begin like its MAC address, or are seen only when fragments are put together; then as itself.
+#: Prints for which of them (the id of the request) an offer came, until that for itself.
+CLIENTS = """import socket, struct
+own = bytes.fromhex("10666a000099")
+wire = socket.socket(socket.AF_PACKET, socket.SOCK_DGRAM, socket.htons(0x800))
+wire.bind(("eth0", 0x800))
+def send(number, offset, data):
+    head = struct.pack(">BBHHHBBH4s4s", 0x45, 0, 20 + len(data), number, offset, 64, 17, 0, bytes(4), b"\\xff" * 4)
+    total = sum(struct.unpack(">10H", head)) % 0xFFFF
+    wire.sendto(head[:10] + struct.pack(">H", 0xFFFF - total) + head[12:] + data, ("eth0", 0x800, 0, 0, b"\\xff" * 6))
+for number, (kind, station, cut) in enumerate([(1, own + b"x", 0), (6, own, 0), (1, b"\\x10other", 8), (1, own, 0)], 1):
+    asked = struct.pack(">BBBBIHH16s208s", 1, kind, len(station), 0, number, 0, 0x8000, b"", station) + b"c\\x82Sc5\\1\\1\\xff"
+    data = struct.pack(">4H", 68, 67, 8 + len(asked), 0) + asked
+    if cut:
+        send(number, 0x2000, data[:cut])
+    send(number, cut // 8, data[cut:])
+wire.settimeout(30)
+number = 0
+while number != 4:
+    packet = wire.recv(2000)
+    if packet[20:24] == struct.pack(">HH", 67, 68):
+        number = packet[35]
+        print(number)
+"""
+
+
+async def test_no_nic_is_several_clients_of_dhcp(driver, process):
+    """Root of one instance could take all addresses of a bridge that others share."""
+    assert await driver.serve(process, spec(hosts=HOSTS))
+    with station("br0", "10:66:6a:00:00:99") as stranger:
+        nic = {"host_name": f"v{stranger}", "nictype": "bridged", "hwaddr": "10:66:6a:00:00:99"}
+        await nft.load(nic_rules({**nic, "shared": "10.99.1.1"}))
+        done = inside(stranger, sys.executable, "-c", CLIENTS)
+        assert done.stdout.split() == ["4"], done.stderr
+
+
 async def test_leases_and_names(driver, process):
     assert await driver.serve(process, spec(hosts=HOSTS))
     with station("br0") as first:

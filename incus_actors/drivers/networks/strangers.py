@@ -1,0 +1,55 @@
+"""What the nic of a restricted project's instance may not say on a bridge that others share.
+
+Owns these rules of nftables; drivers/lxc/nics.py puts them into the table of the nic. Pure: must never load one.
+"""
+
+from __future__ import annotations
+
+from ipaddress import ip_network
+from typing import Final
+
+from incus_actors.drivers.networks import nft
+from incus_actors.model.network_values import items, parse_address
+
+#: Where a neighbour advertisement says whose address is whose MAC address, whatever headers are before it.
+NA_TARGET: Final = "@th,64,128"
+NA_STATION: Final = "@th,208,48"
+#: For whom a request of DHCP wants an address.
+_DHCP_STATION: Final = "@th,288,48"
+_DHCP_KIND: Final = "@th,72,16"  #: ... and the type and length of that address, which tell clients apart, too
+
+
+def not_the_bridge(addresses: str) -> list[str]:
+    """Nobody on the bridge gets an address or a way out from this nic, nor takes it for the bridge itself."""
+    rules = [
+        "udp sport { 67, 547 } drop",
+        "icmp type redirect drop",
+        "icmpv6 type { nd-router-advert, nd-redirect } drop",
+    ]
+    for address in map(parse_address, items(addresses) if addresses != "none" else ()):
+        if address.version == 4:
+            rules += [f"ether type arp arp saddr ip {address} drop", f"ether type ip ip saddr {address} drop"]
+        else:
+            rules += [
+                f"icmpv6 type nd-neighbor-advert {NA_TARGET} == {hex(int(address))} drop",
+                f"ether type ip6 ip6 saddr {address} drop",
+            ]
+    return rules
+
+
+def no_neighbour(hwaddr: str, addresses: str) -> list[str]:
+    """Nobody has more than one address from DHCP, nor says to have one that is made of another's MAC address. Whose those from DHCP are is
+    known where the bridge's own rules are."""
+    station = int(hwaddr.replace(":", ""), 16)
+    own = hex((station >> 24 ^ 1 << 17) << 40 | 0xFFFE << 24 | station & 0xFFFFFF)
+    rules = [
+        f"udp dport 67 {_DHCP_STATION} != {hex(station)} drop",  # each made-up client would take one
+        f"udp dport 67 {_DHCP_KIND} != 0x0106 drop",
+        "udp dport 67 ip frag-off & 0x3fff != 0 drop",  # no rule sees what is in a later fragment
+        f"icmpv6 type nd-neighbor-advert @th,152,16 0xfffe @th,128,64 != {own} drop",
+        f"ether type arp meta mark set {nft.STRANGER}",
+    ]
+    bridge = map(parse_address, items(addresses) if addresses != "none" else ())
+    here = [ip_network((int(one), 64), strict=False) for one in bridge if one.version == 6]
+    subnets = ", ".join(["fe80::/10", *map(str, here)])
+    return [*rules, f"ip6 saddr {{ {subnets} }} @nh,152,16 0xfffe @nh,128,64 != {own} drop"]

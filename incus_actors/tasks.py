@@ -55,7 +55,7 @@ async def gather_in_turns(works: Iterable[Coroutine[Any, Any, T]]) -> list[T]:
     begun: list[asyncio.Task[T]] = []
     try:
         for work in works:
-            begun.append(spawn(work, name=work.__qualname__))
+            begun.append(spawn(work, name="one of many"))
             await let_others()
     except BaseException:
         for task in begun:

@@ -30,7 +30,7 @@ from incus_actors.drivers.networks.dnsmasq import Dnsmasq, Lease
 from incus_actors.drivers.networks.network_helper import NetworkHelper, library_directory
 from incus_actors.errors import BadRequestError
 from incus_actors.model.config_values import is_true
-from incus_actors.model.network_values import Network, items, subnet_of
+from incus_actors.model.network_values import Network, address_of, items, subnet_of
 
 log = logging.getLogger(__name__)
 
@@ -213,6 +213,11 @@ class NetworkDriver:
             return False
         argv = dnsmasq.arguments(self.directory_of(spec.name), spec.name, spec.config)
         await process.ensure(argv, spec.config.get("raw.dnsmasq", ""), spec.hosts)
+        if address := address_of(spec.config.get("ipv4.address")):
+            try:
+                process.free_addresses(spec.name, address)
+            except DriverError as error:  # they run out by themselves
+                log.warning("network %s: %s", spec.name, error)
         return True
 
     def leases(self, name: str) -> list[Lease]:

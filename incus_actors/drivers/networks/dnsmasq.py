@@ -14,8 +14,10 @@ import os
 import pwd
 import re
 import signal
+import socket
+import struct
 import time
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterable, Mapping, Sequence
 from pathlib import Path
 from typing import Final
 
@@ -43,6 +45,7 @@ Config = Mapping[str, str]
 
 _READY_S: Final = 5.0
 _END_S: Final = 5.0
+_LEFT_S: Final = 600.0  #: a nic that has been taken out of the hosts may be there a little longer, and ask again
 _RAW: Final = "dnsmasq.raw"
 _READY: Final = "dnsmasq.pid"
 _HOST_FILE = re.compile(r"[A-Za-z0-9_.-]{1,200}\Z")
@@ -200,12 +203,20 @@ def read_leases(directory: Path) -> list[Lease]:
     return found
 
 
+def _release(lease: Lease, server: Address) -> bytes:
+    """Return the DHCPRELEASE (RFC 2131) by which its client would give an IPv4 lease back."""
+    address, station = parse_address(lease.address).packed, bytes.fromhex(lease.hwaddr.replace(":", ""))
+    options = bytes([99, 130, 83, 99, 53, 1, 7, 54, 4, *server.packed, 255])
+    return struct.pack(">BBB9x4s12x208s", 1, 1, 6, address, station) + options
+
+
 class Dnsmasq:
     """The process of one network. One task at a time uses it (DnsmasqActor sees to it)."""
 
     def __init__(self, directory: Path) -> None:
         self._directory = directory
         self._pidfd = -1
+        self._left: dict[str, float] = {}  #: MAC addresses that were among the hosts, and when they went
         self._identity: ProcessIdentity | None = None
         self._ended: asyncio.Future[None] | None = None
 
@@ -249,21 +260,39 @@ class Dnsmasq:
         """Make the directory of hosts hold exactly these files; return whether anything changed."""
         directory = self._directory / "dnsmasq.hosts"
         directory.mkdir(mode=0o755, parents=True, exist_ok=True)
+        there = {path.name: path.read_text() for path in directory.iterdir()}
+        self._note_left(there.values(), hosts.values())
         changed = False
-        for path in directory.iterdir():
-            if path.name not in hosts:
-                path.unlink(missing_ok=True)
-                changed = True
+        for name in there.keys() - hosts.keys():
+            (directory / name).unlink(missing_ok=True)
+            changed = True
         for name, line in hosts.items():
             if not _HOST_FILE.match(name):
                 raise DriverError(f"Unsafe name of a host: {name!r}")
             path = directory / name
             text = f"{line}\n"
-            if not path.exists() or path.read_text() != text:
+            if there.get(name) != text:
                 path.write_text(text)
                 path.chmod(0o644)
                 changed = True
         return changed
+
+    def _note_left(self, old: Iterable[str], new: Iterable[str]) -> None:
+        before, after = ({line.strip().partition(",")[0] for line in lines} for lines in (old, new))
+        now = time.monotonic()
+        left = self._left | dict.fromkeys(before, now)
+        self._left = {one: since for one, since in left.items() if one not in after and now - since < _LEFT_S}
+
+    def free_addresses(self, network: str, server: Address) -> None:
+        """Give back the IPv4 leases of nics that are gone: whoever makes nic after nic would have all addresses. Raises DriverError."""
+        leases = read_leases(self._directory) if self._left else []
+        for lease in (one for one in leases if one.hwaddr in self._left and ":" not in one.address):
+            try:
+                with socket.socket(socket.AF_INET, socket.SOCK_DGRAM | socket.SOCK_NONBLOCK) as wire:
+                    wire.setsockopt(socket.SOL_SOCKET, socket.SO_BINDTODEVICE, network.encode())
+                    wire.sendto(_release(lease, server), (str(server), 67))
+            except OSError as error:
+                raise DriverError(f"The lease of {lease.address} can't be given back: {error.strerror}") from error
 
     def reload(self) -> None:
         """Have it read the hosts again; nothing if it does not run."""

@@ -379,6 +379,20 @@ async def test_no_nic_is_several_clients_of_dhcp(driver, process):
         assert done.stdout.split() == ["4"], done.stderr
 
 
+async def test_the_address_of_a_nic_that_is_gone_is_free(driver, process):
+    """A tenant gave his nic one MAC address after the other, and each kept its lease for an hour."""
+    assert await driver.serve(process, spec(hosts={**HOSTS, "p_c3.eth0": "10:66:6a:00:00:99,c3"}))
+    with station("br0") as first, station("br0", "10:66:6a:00:00:99") as stranger:
+        for name in (first, stranger):
+            assert "obtained" in lease_of(name).stderr
+        for _ in range(2):  # it asks again before it is taken out
+            assert "obtained" in lease_of(stranger).stderr
+            await driver.serve(process, spec(hosts={**HOSTS, "p_c3.eth0": "10:66:6a:00:00:98,c3"}))
+            async with asyncio.timeout(30):
+                while [lease.hwaddr for lease in driver.leases("br0")] != ["10:66:6a:00:00:05"]:
+                    await asyncio.sleep(0.01)
+
+
 async def test_leases_and_names(driver, process):
     assert await driver.serve(process, spec(hosts=HOSTS))
     with station("br0") as first:

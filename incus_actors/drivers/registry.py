@@ -10,19 +10,17 @@ from pathlib import Path
 
 from msgspec import Struct, field
 
+from incus_actors.drivers import commands
 from incus_actors.drivers.base import Availability, InstanceDriver
 from incus_actors.drivers.images.files import ImageFileStore
 from incus_actors.drivers.instances import InstanceDrivers
 from incus_actors.drivers.lxc.driver import LxcDriver
 from incus_actors.drivers.lxc.lease_groups import LeaseGroups
 from incus_actors.drivers.networks.network_helper import NetworkHelper
-from incus_actors.drivers.process.driver import ProcessDriver
 from incus_actors.drivers.qemu.driver import QemuDriver
 from incus_actors.drivers.storage.base import StorageDriver
 from incus_actors.drivers.storage.btrfs.driver import BtrfsStorage
 from incus_actors.drivers.storage.dir import DirStorage
-from incus_actors.drivers.storage.lvm.driver import LvmStorage
-from incus_actors.drivers.storage.zfs.driver import ZfsStorage
 from incus_actors.errors import MemberError
 
 
@@ -43,33 +41,46 @@ def choose_drivers(directory: Path, *, instance_driver: str = "", helper: Networ
     Raises MemberError when the one insisted on does not work here.
     """
     lxc = LxcDriver(directory, helper)
-    process: InstanceDriver = ProcessDriver(directory)
-    reasons = {"lxc": lxc.availability(), "process": process.availability()}
+    containers: InstanceDriver = lxc
+    reasons = {"lxc": lxc.availability()}
+    if instance_driver == "process" or not reasons["lxc"].available:
+        from incus_actors.drivers.process.driver import ProcessDriver  # loaded where it is used
+
+        containers = ProcessDriver(directory)
+        reasons["process"] = containers.availability()
     if instance_driver and instance_driver not in reasons:
         raise MemberError(f"There is no instance driver {instance_driver}")
     if instance_driver and not reasons[instance_driver].available:
         raise MemberError(f"The instance driver {instance_driver} does not work: {reasons[instance_driver].reason}")
-    use_lxc = reasons["lxc"].available and instance_driver != "process"
     storage: dict[str, StorageDriver] = {}
-    candidates: dict[str, StorageDriver] = {
-        "dir": DirStorage(directory),
-        "btrfs": BtrfsStorage(directory),
-        "zfs": ZfsStorage(directory),
-        "lvm": LvmStorage(directory),
-    }
-    for name, driver in candidates.items():
+    reasons |= {name: Availability(False, f"Required tool '{name}' is missing") for name in ("zfs", "lvm")}
+    for name, driver in _storage_drivers(directory).items():
         reasons[name] = driver.availability()
         if reasons[name].available:
             storage[name] = driver
     machines = QemuDriver(directory, helper)
     return Drivers(
         instances=InstanceDrivers(
-            {"container": lxc if use_lxc else process, "virtual-machine": machines},
+            {"container": containers, "virtual-machine": machines},
             {"virtual-machine": machines.host.refusal},
         ),
         machines=machines,
         storage=storage,
         images=ImageFileStore(directory / "images"),
         reasons=reasons,
-        lease_groups=lxc.leases if use_lxc else None,
+        lease_groups=lxc.leases if containers is lxc else None,
     )
+
+
+def _storage_drivers(directory: Path) -> dict[str, StorageDriver]:
+    """Return the drivers of pools that may work here: most machines have neither ZFS nor LVM, and then load neither."""
+    found: dict[str, StorageDriver] = {"dir": DirStorage(directory), "btrfs": BtrfsStorage(directory)}
+    if commands.which("zfs"):
+        from incus_actors.drivers.storage.zfs.driver import ZfsStorage
+
+        found["zfs"] = ZfsStorage(directory)
+    if commands.which("lvm"):
+        from incus_actors.drivers.storage.lvm.driver import LvmStorage
+
+        found["lvm"] = LvmStorage(directory)
+    return found

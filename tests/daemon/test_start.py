@@ -9,6 +9,9 @@ import sys
 #: Each is loaded by who needs it, when it is needed: most daemons never do.
 LATER = {
     "incus_actors.client.cluster",
+    "incus_actors.drivers.process.driver",
+    "incus_actors.drivers.storage.lvm.driver",
+    "incus_actors.drivers.storage.zfs.driver",
     "IPython",
     "libvirt",
     "lxc",

@@ -262,8 +262,9 @@ class MemberDaemon:
                 log.error("no metrics: %s", error)
         if self._door is not None:
             try:
-                secret = script_keys.members_secret((directory / f"{name}.key").read_text())
-                await self._door.listen(config.configured("core.scripting_address"), secret)
+                address = config.configured("core.scripting_address")
+                secret = script_keys.members_secret((directory / f"{name}.key").read_text()) if address else b""
+                await self._door.listen(address, secret)
             except ApiError as error:
                 log.error("no scripts over the network: %s", error)
 

@@ -9,6 +9,7 @@ from __future__ import annotations
 import asyncio
 import re
 from collections.abc import Awaitable, Callable, Mapping
+from functools import cached_property
 from typing import Any, Protocol, cast
 
 from aiohttp import StreamReader, hdrs, web
@@ -97,14 +98,19 @@ class Calls:
 
     def __init__(self, app: web.Application) -> None:
         self._app = app
+
+    @cached_property
+    def _routes(self) -> dict[tuple[str, frozenset[str]], web.AbstractRoute]:
+        """By name and parameters; made when the first script comes."""
         found = {
             (route.method, route.resource.canonical): route
-            for route in app.router.routes()
+            for route in self._app.router.routes()
             if route.resource is not None
         }
-        self._routes: dict[tuple[str, frozenset[str]], web.AbstractRoute] = {}
-        for (method, path), name in names(found).items():
-            self._routes[name, frozenset(_PARAMETER.findall(path))] = found[method, path]
+        return {
+            (name, frozenset(_PARAMETER.findall(path))): found[method, path]
+            for (method, path), name in names(found).items()
+        }
 
     def table(self) -> dict[str, list[list[str]]]:
         """Return each name with the sets of parameters that it takes."""

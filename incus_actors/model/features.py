@@ -33,12 +33,15 @@ FEATURES: Final = (
     Feature(4, "networks have forwards", schema=7, sqlite=(3, 37, 0)),
     Feature(5, "networks have access control lists", schema=8, sqlite=(3, 37, 0)),
     Feature(6, "copies have the attached volumes of instances", schema=8, sqlite=(3, 37, 0)),
-    Feature(7, "pools and networks are made and removed by plans", schema=9, sqlite=(3, 37, 0)),
+    Feature(
+        7, "pools and networks are made and removed by plans; proposals travel together", schema=9, sqlite=(3, 37, 0)
+    ),
 )
 ENTRIES_NAME_THEIR_SCHEMA: Final = 2
 CHANGES_ARE_KEPT: Final = 3  #: beside the state: a hash of it that an older release makes would cover them
 #: A member that doesn't know that would give an instance away without them
 ATTACHED_VOLUMES_FOLLOW: Final = 6
+PROPOSALS_TRAVEL_TOGETHER: Final = 7  #: a leader that doesn't know that would see only the first of them
 SUPPORTED: Final = FEATURES[-1].level  #: by this release, on a SQLite that is new enough
 
 

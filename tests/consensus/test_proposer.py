@@ -11,6 +11,7 @@ from incus_actors.consensus.core.effects import Resolve, Send, WriteLog
 from incus_actors.consensus.core.events import Propose, ProposeBatch
 from incus_actors.consensus.core.types import EntryKind
 from incus_actors.consensus.proposer import Proposer
+from incus_actors.model.features import PROPOSALS_TRAVEL_TOGETHER
 from incus_actors.tasks import spawn
 
 from .harness import FAR, World, pid
@@ -65,3 +66,21 @@ def test_a_leader_writes_and_sends_a_batch_as_one() -> None:
     assert [len(one.envelope.message.entries) for one in effects if isinstance(one, Send)] == [3, 3]
     world.settle()
     assert [world.status(1, pid(n)) for n in range(1, 4)] == ["applied"] * 3
+
+
+@pytest.mark.parametrize(
+    ("level", "sizes"), [(PROPOSALS_TRAVEL_TOGETHER, [2, 2]), (PROPOSALS_TRAVEL_TOGETHER - 1, [1] * 4)]
+)
+def test_a_follower_forwards_a_batch_as_one_as_far_as_its_leader_and_the_limits_allow(
+    level: int, sizes: list[int]
+) -> None:
+    world = World(3)
+    world.elect(1)
+    world.run(200)
+    follower = world.cores[2]
+    follower.features_of[1] = level
+    body = bytes(follower.limits.append_bytes // 2)
+    effects = world.step(2, ProposeBatch(tuple(Propose(pid(n), EntryKind.SQL, body, 0, FAR) for n in range(1, 5))))
+    assert [1 + len(one.envelope.message.more) for one in effects if isinstance(one, Send)] == sizes
+    world.run(200)
+    assert [world.status(2, pid(n)) for n in range(1, 5)] == ["applied"] * 4

@@ -177,14 +177,24 @@ class Goodbye(Struct, frozen=True):
     heir: MemberId
 
 
+class NextProposal(Struct, frozen=True):
+    """One more proposal in the same message; as Propose."""
+
+    proposal_id: bytes
+    kind: EntryKind
+    body: bytes
+    attempt: int
+
+
 class Propose(Struct, frozen=True):
-    """A follower hands a proposal to the leader."""
+    """A follower hands a proposal to the leader, and `more` behind it, if that leader knows of such."""
 
     proposal_id: bytes
     kind: EntryKind
     body: bytes
     wall_ms: int
     attempt: int = 0  #: which of all that this process has sent; 0 from releases before there were any
+    more: tuple[NextProposal, ...] = ()
 
 
 class ProposeResponse(Struct, frozen=True):

@@ -8,19 +8,22 @@ deadline.
 
 from __future__ import annotations
 
+from collections.abc import Iterator
 from typing import TYPE_CHECKING
 
 from msgspec import Struct, field
+from msgspec.structs import replace
 
 from incus_actors.consensus.core.effects import Resolve
 from incus_actors.consensus.core.events import Propose as LocalProposal
 from incus_actors.consensus.core.events import ProposeBatch
 from incus_actors.consensus.core.members import features
-from incus_actors.consensus.core.messages import Envelope, Propose, ProposeResponse
+from incus_actors.consensus.core.messages import Envelope, NextProposal, Propose, ProposeResponse
 from incus_actors.consensus.core.node import Node
 from incus_actors.consensus.core.quorum import is_lost
 from incus_actors.consensus.core.roles.candidate import disks_are_full
-from incus_actors.consensus.core.types import NEVER, NOBODY, EntryKind, Index, MemberId, RaftRole
+from incus_actors.consensus.core.types import NEVER, NOBODY, EntryKind, Index, Limits, MemberId, RaftRole
+from incus_actors.model.features import PROPOSALS_TRAVEL_TOGETHER
 
 if TYPE_CHECKING:
     from incus_actors.consensus.core.roles.leader import Leadership
@@ -58,6 +61,7 @@ class ProposalBook(Struct):
     pending: dict[bytes, Pending] = field(default_factory=dict)
     size: int = 0  #: bytes of all bodies
     attempt: int = 0  #: the last number given
+    _bundle: list[Propose] | None = None  #: within `add_all`: what is to be forwarded
 
     def __post_init__(self) -> None:
         # Far from what an earlier process of this member has used: its refusals may still be on their way.
@@ -92,9 +96,14 @@ class ProposalBook(Struct):
         self._dispatch(event.proposal_id, pending)
 
     def add_all(self, event: ProposeBatch) -> None:
-        """Take local proposals in their order."""
+        """Take local proposals in their order; those that are forwarded travel together, so that the leader logs them together."""
+        node, bundle = self.node, list[Propose]()
+        self._bundle = bundle if node.features_of.get(node.leader, 0) >= PROPOSALS_TRAVEL_TOGETHER else None
         for proposal in event.proposals:
             self.add(proposal)
+        self._bundle = None
+        for message in _bundled(bundle, node.limits):
+            node.send(node.leader, message)
 
     def dispatch_all(self) -> None:
         """Leadership has changed, or can't be had: send everything without an answer again, under the same ids, or
@@ -119,7 +128,11 @@ class ProposalBook(Struct):
             pending.attempt = self.attempt
             pending.retry_at_ms = node.now + node.timing.proposal_retry_ms
             node.wake_at(pending.retry_at_ms)
-            node.send(node.leader, Propose(proposal_id, pending.kind, pending.body, pending.wall_ms, self.attempt))
+            message = Propose(proposal_id, pending.kind, pending.body, pending.wall_ms, self.attempt)
+            if self._bundle is None:
+                node.send(node.leader, message)
+            else:
+                self._bundle.append(message)
         elif pending.kind in DATA and not pending.sends and disks_are_full(node):
             self._end(proposal_id, "disk_full")
 
@@ -227,8 +240,28 @@ def disk_refuses(node: Node, leadership: Leadership) -> bool:
     )
 
 
+def _bundled(messages: list[Propose], limits: Limits) -> Iterator[Propose]:
+    """Yield the same proposals in as few messages as the limits of an Append allow."""
+    groups: list[list[Propose]] = []
+    size = 0
+    for message in messages:
+        size += len(message.body)
+        if not groups or size > limits.append_bytes or len(groups[-1]) == limits.append_entries:
+            groups.append([])
+            size = len(message.body)
+        groups[-1].append(message)
+    for first, *others in groups:
+        yield replace(first, more=tuple(NextProposal(m.proposal_id, m.kind, m.body, m.attempt) for m in others))
+
+
 def on_propose(node: Node, envelope: Envelope, message: Propose) -> None:
-    """Another member forwards a proposal."""
+    """Another member forwards proposals."""
+    _on_proposal(node, envelope, message)
+    for proposal in message.more:
+        _on_proposal(node, envelope, proposal)
+
+
+def _on_proposal(node: Node, envelope: Envelope, message: Propose | NextProposal) -> None:
     status = "not_leader"
     if node.role is RaftRole.LEADER and node.leadership is not None:
         if message.kind not in PROPOSABLE or len(message.proposal_id) != 16:

@@ -99,7 +99,7 @@ def _lean(now_ms: int, event: ev.Event) -> _Row:
         if isinstance(message, Append):
             return now_ms, event, 0, sum(len(entry.body) for entry in message.entries)
         if isinstance(message, Propose):
-            return now_ms, event, 0, len(message.body)
+            return now_ms, event, 0, len(message.body) + sum(len(one.body) for one in message.more)
         if isinstance(message, SnapshotChunk):
             lean = replace(event.envelope, message=replace(message, data=b""))
             return now_ms, ev.Receive(lean), len(message.data), 0

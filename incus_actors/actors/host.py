@@ -241,6 +241,7 @@ class Host(Struct, dict=True):
     #: When its plan was made → why an instance that came does not run
     arrived: dict[str, str] = field(default_factory=dict)
     exposed_s: Callable[[], Mapping[int, float]] = dict  #: instance → what would be lost if this member died now
+    stuck_copies: Callable[[], Sequence[tuple[int, int]]] = tuple  #: of instances here: Beat.stuck
     #: Instance → keys that lists show, and nobody stores
     protection: Callable[[], Mapping[int, Mapping[str, str]]] = dict
     on_started: Callable[[InstanceRecord], None] = lambda _record: None  #: told of every instance that begins to run

@@ -158,7 +158,7 @@ def _protected(shared: Shared, host: Host, warnings: WarningService, volumes: Me
     holder = CopyHolder(host, losers, volumes.departure)
     copies = CopiesByPool(host, SharedPools(host, shared.actors), sender, holder)
     host.leases = keeper = LeaseKeeper(host, shared.actors, shared.drivers.lease_groups, copies)
-    host.exposed_s = sender.exposed_s
+    host.exposed_s, host.stuck_copies = sender.exposed_s, sender.stuck
     keeper.clocks = lambda: differing(shared.heartbeats.clock_rates(), shared.consensus.status().leader)
 
     async def concerned(concern: Concern, member: int, text: str) -> None:
@@ -179,8 +179,8 @@ def _heartbeat(
         mine = instance_counts(kept).get(member_id, 0)
         types = shared.drivers.instances.types
         hooks = tuple((hook.name, hook.kind, hook.deadline_ms, hook.refuses) for hook in shared.hooks.own())
-        exposed = sender.exposed()
-        return OwnFacts(member_id, status.applied, mine, mine, status.leader, status.disk_full, types, hooks, exposed)
+        copies = sender.exposed(), sender.stuck()
+        return OwnFacts(member_id, status.applied, mine, mine, status.leader, status.disk_full, types, hooks, *copies)
 
     tick = gathered(lambda: shared.actors.ref(HEARTBEAT_PATH).tell(Tick()), SETTLE_S)
 

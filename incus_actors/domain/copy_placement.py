@@ -16,6 +16,7 @@ from incus_actors.domain.members import MemberState
 GONE_S: Final = 300.0  #: a member that is away for longer may be away for good: another one gets a copy, too
 #: An evacuation is not held up by first copies for those whose copy is where they have just left
 LEAVES_S: Final = 20.0
+STUCK_MOST: Final = 2  #: so many copies that don't follow are replaced: when more fail, it is the instance's doing
 THERE_S: Final = 10.0  #: only who was heard of within this time is given a new one
 
 
@@ -33,7 +34,7 @@ class CopyCandidate(Struct, frozen=True):
 
 class Protected(Struct, frozen=True):
     """An instance. `copies`: how many it is to have; `able`: who may have them; `has`: who has one, or is to: member → (state,
-    since); `by_hand`: nobody takes it over by himself, so none of them is ever current."""
+    since); `by_hand`: nobody takes it over by himself, so none of them is ever current; `stuck`: who is there, and takes nothing."""
 
     instance_id: int
     owner: int
@@ -41,6 +42,7 @@ class Protected(Struct, frozen=True):
     able: frozenset[int]
     has: Mapping[int, tuple[str, str]]
     by_hand: bool = False
+    stuck: frozenset[int] = frozenset()
 
 
 class AddCopy(Struct, frozen=True):
@@ -73,7 +75,7 @@ def changes(instances: Iterable[Protected], candidates: Iterable[CopyCandidate])
             load[member] = load.get(member, 0) + 1
     found: list[Change] = []
     for one in wanted:
-        counted = {member for member in one.has if _counts(one, known.get(member))}
+        counted = {member for member in one.has if _counts(one, known.get(member))} - {*sorted(one.stuck)[:STUCK_MOST]}
         placed: set[int] = set()
         while len(counted | placed) < one.copies:
             taken = {one.owner, *one.has, *placed}

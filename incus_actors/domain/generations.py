@@ -15,6 +15,8 @@ from msgspec import Struct, field
 from incus_actors.clock import Moment
 
 AGAIN_MS: Final = 500
+UNREACHED: Final = "it can't be reached"
+STUCK_MS: Final = 60_000  #: a member that is there, and takes nothing for so long, is replaced
 AGAIN_MAX_MS: Final = 60_000  #: until something is tried again that keeps failing
 
 
@@ -82,6 +84,7 @@ class Follower(Struct):
     due_ms: int = 0
     whole: bool = False
     problem: str = ""
+    failing_ms: int | None = None  #: since when it answers, and nothing comes of it
 
     @property
     def newest(self) -> str:
@@ -244,7 +247,7 @@ class Chain(Struct, eq=False):
             follower.whole = follower.broken % 3 == 2
         else:
             follower.sending, follower.failures, follower.broken = (), 0, 0
-            follower.problem, follower.whole = "", False
+            follower.problem, follower.whole, follower.failing_ms = "", False, None
 
     def failed(self, member: int, problem: str, now_ms: int, *, most_ms: int = AGAIN_MAX_MS) -> None:
         """What was sent has not come, or nobody knows. The next time it is asked first what it has."""
@@ -253,7 +256,17 @@ class Chain(Struct, eq=False):
             return
         follower.sending, follower.problem, follower.ask = (), problem, True
         follower.failures += 1
+        if problem == UNREACHED or follower.failing_ms is None:
+            follower.failing_ms = None if problem == UNREACHED else now_ms
         follower.due_ms = now_ms + min(AGAIN_MS * 2 ** min(follower.failures - 1, 10), most_ms)
+
+    def stuck(self, now_ms: int) -> list[int]:
+        """Return the members that are there, lack something, and have taken nothing for long: their disk is full, or has failed."""
+        return [
+            member
+            for member, one in self.followers.items()
+            if one.failing_ms is not None and now_ms - one.failing_ms >= STUCK_MS and (one.ask or self.pending(member))
+        ]
 
     def ages(self, now: Moment) -> dict[int, int]:
         """Return member → how many ms ago its newest generation was as the volume is now; who has none is not in it."""

@@ -39,6 +39,13 @@ def test_who_is_away_for_long_is_replaced_and_then_let_go() -> None:
     assert changes([one(m2="current", m3="current")], homes(m2=GONE_S)) == [Remove(7, 1, 2, "t")]
 
 
+def test_who_takes_nothing_is_replaced_but_not_by_one_member_after_the_other() -> None:
+    assert changes([replace(one(m2="kept"), stuck=frozenset({2}))], homes()) == [AddCopy(7, 1, 3)]
+    assert changes([replace(one(m2="kept", m3="current"), stuck=frozenset({2}))], homes()) == [Remove(7, 1, 2, "t")]
+    nowhere = replace(one(m2="kept", m3="seeding", m4="seeding"), able=ALL | {5}, stuck=frozenset({2, 3, 4}))
+    assert changes([nowhere], [*homes(), CopyCandidate(5)]) == []
+
+
 def test_what_nobody_wants_goes_when_nobody_relies_on_it() -> None:
     assert changes([one(0, m2="current", m3="kept")], homes()) == [Remove(7, 1, 3, "t")]
     assert changes([one(1, m2="kept", m3="seeding")], homes()) == [], "which of them will do is not known yet"

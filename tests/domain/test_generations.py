@@ -4,6 +4,8 @@ from __future__ import annotations
 
 from incus_actors.clock import Moment
 from incus_actors.domain.generations import (
+    STUCK_MS,
+    UNREACHED,
     Chain,
     Part,
     key_of,
@@ -173,3 +175,14 @@ def test_after_a_restored_snapshot_the_next_generation_follows_that() -> None:
     again = capture(one, 1000)
     assert one.pending(2) == (Part(again, f"{KEY}@s2-b"),)
     assert position(again) == (3, 2), "a name that no other has had"
+
+
+def test_a_member_is_stuck_when_it_answers_and_takes_nothing_for_a_minute() -> None:
+    chain = Chain("7-a", 0, "tag", set())
+    chain.assign({2: ("seeding", "t"), 3: ("seeding", "t")})
+    for now_ms in (0, STUCK_MS - 1):
+        chain.failed(2, "its disk is full", now_ms)
+        chain.failed(3, UNREACHED, now_ms)
+    assert (chain.stuck(STUCK_MS - 1), chain.stuck(STUCK_MS)) == ([], [2])
+    chain.told(2, [])
+    assert chain.stuck(STUCK_MS) == [], "it lacks nothing"

@@ -57,6 +57,7 @@ class Beat(msgspec.Struct, frozen=True, array_like=True):
     relays: bool = False  #: it hears of others from the leader; releases before this field hear each by itself
     alone: bool = False  #: it does not hear its leader: everybody is to tell it himself
     known: int = 0  #: the number of the last MembershipView that has come from its leader
+    stuck: tuple[tuple[int, int], ...] = ()  #: (instance, who is to have a copy of it, and takes none)
 
 
 @remote_message("heartbeat.view")

@@ -67,6 +67,7 @@ class OwnFacts(msgspec.Struct, frozen=True):
     instance_types: tuple[str, ...] = ("container",)
     hooks: tuple[tuple[str, str, int, bool], ...] = ()
     exposed: tuple[tuple[int, int, int], ...] = ()
+    stuck: tuple[tuple[int, int], ...] = ()
 
 
 class HeartbeatActor(Actor):
@@ -272,4 +273,5 @@ class HeartbeatActor(Actor):
             relays=True,
             alone=alone,
             known=self._known,
+            stuck=own.stuck,
         )

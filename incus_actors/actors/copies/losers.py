@@ -59,10 +59,10 @@ class Losers:
         if project is None:
             raise NotFoundError("Project not found")
         name = self._known(record, volume) or await self._row(record, volume, project.id, since_s)
-        _log.warning('what "%s" wrote here, and is not where it runs now, is kept as volume "%s"', record.name, name)
         for snapshot in await self._host.storage[volume.pool.driver].snapshots(volume):
             await self._ask(DeleteSnapshot(volume, snapshot))  # the generations have them
         await self._ask(RenameVolume(volume, VolumeSpec(volume.pool, name, project.name, kind="custom")))
+        _log.warning('what "%s" wrote here, and is not where it runs now, is kept as volume "%s"', record.name, name)
 
     def _life(self, record: InstanceRecord, volume: VolumeSpec) -> str:
         standing = leases.standing(self._host.database(), record.id)

@@ -13,6 +13,8 @@ from collections.abc import Callable
 from functools import cache, partial
 from typing import Final
 
+from msgspec.structs import replace
+
 from incus_actors.actors.cluster.heartbeat import HeartbeatTable
 from incus_actors.actors.copies.views import wanted_copies
 from incus_actors.actors.host import Host
@@ -77,7 +79,7 @@ class CopyPlacementActor(Actor):
                 await self._changed.wait()
                 await asyncio.sleep(SETTLE_S)
                 continue
-            for change in changes(self._protected, self._candidates()):
+            for change in changes(self._with_stuck(self._protected), self._candidates()):
                 try:
                     await self._commit(change)
                 except ApiError as error:
@@ -88,6 +90,16 @@ class CopyPlacementActor(Actor):
                     await asyncio.sleep(SETTLE_S)
             except TimeoutError:
                 continue
+
+    def _with_stuck(self, protected: list[Protected]) -> list[Protected]:
+        """Return them with what their owners say of copies that don't follow."""
+        beats = [health.beat for health in self._heartbeats.view().values() if health.beat is not None]
+        said = {(beat.member_id, *copy) for beat in beats for copy in beat.stuck}
+        said |= {(self._host.member_id(), *copy) for copy in self._host.stuck_copies()}
+        return [
+            replace(one, stuck=frozenset(member for member in one.has if (one.owner, one.instance_id, member) in said))
+            for one in protected
+        ]
 
     async def _commit(self, change: Change) -> None:
         await commit_if_current(self._host.consensus(), self._transaction(change))

@@ -22,7 +22,7 @@ from incus_actors.actors.instances.disks import spec_of
 from incus_actors.actors.runtime.ref import AskError
 from incus_actors.actors.runtime.system import ActorSystem
 from incus_actors.clock import Moment, moment, raw_ms
-from incus_actors.domain.generations import Chain, Part, key_of, of
+from incus_actors.domain.generations import UNREACHED, Chain, Part, key_of, of
 from incus_actors.domain.leases.settings import aim_ms, too_seldom
 from incus_actors.drivers.storage.generations import Subject
 from incus_actors.drivers.storage.specs import PoolSpec, VolumeSpec
@@ -100,6 +100,10 @@ class CopySender:
         now = self._now()
         ages = {instance_id: kept.chain.ages(now) for instance_id, kept in self._kept.items()}
         return tuple((one, member, age_ms) for one, found in ages.items() for member, age_ms in found.items())
+
+    def stuck(self) -> tuple[tuple[int, int], ...]:
+        """Return (instance, member) for every copy of ours that the leader had better place elsewhere."""
+        return tuple((one, member) for one, kept in self._kept.items() for member in kept.chain.stuck(raw_ms()))
 
     def exposed_s(self) -> dict[int, float]:
         """Return for each instance with a copy what would be lost now, in seconds."""
@@ -358,7 +362,7 @@ class CopySender:
     def _failed(self, member: int, together: Iterable[Kept], error: ApiError) -> None:
         for kept in together:
             if isinstance(error, AskError):
-                kept.chain.failed(member, "it can't be reached", raw_ms(), most_ms=GONE_MS)
+                kept.chain.failed(member, UNREACHED, raw_ms(), most_ms=GONE_MS)
             else:
                 kept.chain.failed(member, str(error), raw_ms())
 

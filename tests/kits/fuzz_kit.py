@@ -40,9 +40,9 @@ WORDS = (
     "source", "type", "size", "bridged", "parent", "c1/s0", "console", "vga", "pull", "push", "m1", "m2", "m3",
 )  # fmt: skip
 NAMES = {
-    "name": ("c1", "c2", "c3", "new"),
-    "snapshot": ("s0", "s1"),
-    "backup": ("b0", "b1"),
+    "name": ("c1", "c2") * 4 + ("c3", "new"),
+    "snapshot": ("s0", "s0", "s1"),
+    "backup": ("b0", "b0", "b1"),
     "file": ("lxc.log", "exec_x.stdout"),
     "fingerprint": ("tiny",),
     "id": ("00000000-0000-4000-8000-000100000000",),

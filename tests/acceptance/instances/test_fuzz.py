@@ -22,6 +22,7 @@ from urllib.parse import quote, urlencode
 import aiohttp
 import hypothesis
 import pytest
+from documented_keys_kit import documented
 from fuzz_kit import NAMES, Fuzz, sftp, talk
 from yarl import URL
 
@@ -51,6 +52,7 @@ SOUND: dict[str, list[dict[str, Any]]] = {
     "PUT /1.0/instances/{name}/state": [
         {"action": action} for action in ("start", "stop", "restart", "freeze", "unfreeze")
     ],
+    "PATCH /1.0/instances/{name}": [{}],
     "POST /1.0/instances/{name}/exec": [{"command": ["env"]}],
     "POST /1.0/instances/{name}/rebuild": [{"source": {"type": "image", "alias": "tiny"}}],
     "POST /1.0/instances/{name}/snapshots": [{"name": "s1"}],
@@ -58,6 +60,13 @@ SOUND: dict[str, list[dict[str, Any]]] = {
     "POST /1.0/instances/{name}/backups": [{"name": "b0"}],
     "POST /1.0/instances/{name}/backups/{backup}": [{"name": "b1"}],
 }
+_KEYS = documented("container")
+_DEVICES = (
+    {"type": "disk", "path": "/", "pool": "default"},
+    {"type": "disk", "path": "/mnt", "pool": "fast", "source": "data"},
+    {"type": "nic", "network": "br0"},
+)
+_OPTIONS = ("size", "path", "source", "readonly", "limits.read", "limits.max", "name", "mtu", "hwaddr", "ipv4.address")
 _KNOWN = {**NAMES, "filename": NAMES["file"]}
 _VALUES = {"project": ("default",), "target": ("m1", "m2", "m3"), "path": ("/etc/hosts", "/etc", "/new", "hosts.tpl")}
 
@@ -95,6 +104,17 @@ def cases(operation: Any, seed: int) -> list[Any]:
     return found
 
 
+def settings(fuzz: Fuzz) -> dict[str, Any]:
+    """A documented key or a sound device, with any value in it: to the schema both are just maps of texts."""
+    if fuzz.chance(0.6):
+        return {"config": {fuzz.rng.choice(_KEYS).replace("*", fuzz.text()): fuzz.text()}}
+    return {
+        "devices": {
+            fuzz.rng.choice(("root", "x")): {**fuzz.rng.choice(_DEVICES), fuzz.rng.choice(_OPTIONS): fuzz.text()}
+        }
+    }
+
+
 def aimed(case: Any, fuzz: Fuzz) -> tuple[str, dict[str, str], bytes | None]:
     """Path, headers and body of a case, most of whose names are exchanged for those of things that are there."""
     names = {
@@ -108,7 +128,8 @@ def aimed(case: Any, fuzz: Fuzz) -> tuple[str, dict[str, str], bytes | None]:
     headers = {key: re.sub(r"[^\x20-\x7e]", "?", str(value)) for key, value in case.headers.items()}
     body = case.body
     if (sound := SOUND.get(f"{case.method} {case.path}")) and isinstance(body, dict) and fuzz.chance(0.8):
-        body = {**fuzz.rng.choice(sound), **{key: value for key, value in body.items() if fuzz.chance(0.3)}}
+        body = {**fuzz.rng.choice(sound), **{key: value for key, value in body.items() if fuzz.chance(0.15)}}
+        body |= settings(fuzz) if case.path.count("/") < 4 and fuzz.chance(0.5) else {}
     body = getattr(body, "data", body)  # schemathesis wraps bytes
     if not isinstance(body, bytes):
         body = json.dumps(body, default=str).encode() if case.media_type else None
@@ -166,7 +187,8 @@ class Run:
         self.found(f"stuck: {state.get('description')}", what)
 
     async def by_schema(self, fuzz: Fuzz) -> None:
-        operation = fuzz.rng.choice(self.operations)
+        weights = [1 + 2 * len(SOUND.get(one.label, ())) for one in self.operations]
+        (operation,) = fuzz.rng.choices(self.operations, weights)
         for case in await asyncio.to_thread(cases, operation, fuzz.rng.randrange(1 << 32)):
             await self.send(fuzz, case.method, *aimed(case, fuzz))
             self.counts["requests of schemathesis"] += 1
@@ -203,6 +225,7 @@ class Run:
             *(f"delete -f {name}" for name in strays),
             *("init tiny c1", "init tiny c2 -s fast", "start c1", "start talker f1"),
             *("snapshot create c1 s0", "snapshot create c2 s0"),
+            'query -X POST -d {"name":"b0"} /1.0/instances/c2/backups',
         ):
             await asyncio.to_thread(self.incus.run, *command.split(), timeout=STUCK_S)
 
@@ -229,6 +252,9 @@ async def test_nothing_surprises_a_cluster(fresh_cluster: LabCluster, incus_on, 
     outside.write_text("mine")
     incus("image", "import", str(unified), "--alias", "tiny")
     incus("storage", "create", "fast", "btrfs")
+    incus("network", "create", "br0", "ipv4.address=10.50.1.1/24", "ipv6.address=none")
+    for member in lab.members:
+        incus("storage", "volume", "create", "fast", "data", "--target", member.name)
     allowed = (f"restricted.{what}=allow" for what in ("snapshots", "backups", "cluster.target"))
     incus("project", "set", "default", "restricted=true", "limits.instances=12", *allowed)
     for name in ("talker", "f1", "f2"):
@@ -236,7 +262,7 @@ async def test_nothing_surprises_a_cluster(fresh_cluster: LabCluster, incus_on, 
         incus("exec", name, "--", "ln", "-s", str(outside), "/way out")
     incus("stop", "-f", "f2")
     run = Run(lab, incus, outside)
-    pauses = {run.restock: 2, run.by_schema: 0, run.by_words: 0.1, run.by_websockets: 1, run.by_sftp: 1}
+    pauses = {run.restock: 2, run.by_schema: 0, run.by_words: 0.1, run.by_websockets: 2, run.by_sftp: 2}
     await asyncio.gather(*(run.repeat(client, pause_s) for client, pause_s in pauses.items()))
     print(*(f"{count:8} {what}" for what, count in sorted(run.counts.items())), sep="\n")
     assert not [*run.findings.values(), *tracebacks(lab)], "\n".join([*run.findings.values(), *tracebacks(lab)])

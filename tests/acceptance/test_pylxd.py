@@ -87,3 +87,31 @@ def test_pylxd_forms_and_uses_a_cluster(servers) -> None:
     with pytest.raises(pylxd.exceptions.NotFound):
         one.profiles.get("nothing")
     assert one.instances.all() == []
+
+
+def test_pylxd_works_with_an_instance_of_another_member(cluster, image, tmp_path) -> None:
+    client = client_of(cluster.members[0])
+    new = {"name": "py", "source": {"type": "image", "alias": image}}
+    instance = client.instances.create(new, wait=True, target="m2")
+    try:
+        instance.start(wait=True)
+        instance.files.put("/root/f", b"old", mode=0o600, uid=1000)
+        snapshot = instance.snapshots.create("s0", wait=True)
+        done = instance.execute(["sh", "-c", "cat >/root/f; stat -c '%a %u' /root/f; exit 3"], stdin_payload="new")
+        assert (done.exit_code, done.stdout, instance.files.get("/root/f")) == (3, "600 1000\n", b"new")
+        instance.files.mk_dir("/root/d", mode=0o750)
+        instance.files.recursive_get("/root", str(tmp_path / "root"))
+        assert ((tmp_path / "root/f").read_text(), (tmp_path / "root/d").is_dir()) == ("new", True)
+        snapshot.restore(wait=True)
+        assert (instance.files.get("/root/f"), instance.state().status) == (b"old", "Running")
+        instance.sync()
+        instance.config["user.by"] = "pylxd"
+        instance.save(wait=True)
+        instance.stop(force=True, wait=True)
+        instance.rename("py2", wait=True)
+        found = client_of(cluster.members[2]).instances.get("py2")
+        assert (found.location, found.config["user.by"]) == ("m2", "pylxd")
+    finally:
+        if instance.state().status == "Running":
+            instance.stop(force=True, wait=True)
+        instance.delete(wait=True)

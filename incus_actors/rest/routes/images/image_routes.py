@@ -214,7 +214,7 @@ def _upload(request: web.Request, project: str, body: _Body) -> Upload:
         metadata=body.metadata(),
         rootfs=body.rootfs(),
         filename=headers.get("X-Incus-filename", ""),
-        public=headers.get("X-Incus-public", "").lower() in ("1", "t", "true"),
+        public=headers.get("X-Incus-public", headers.get("X-LXD-public", "")).lower() in ("1", "t", "true"),
         properties=dict(parse_qsl(headers.get("X-Incus-properties", ""), keep_blank_values=True)),
         expected_fingerprint=headers.get("X-Incus-fingerprint", ""),
         aliases=_listed(headers.get("X-Incus-aliases", ""), "alias"),

@@ -23,6 +23,7 @@ if TYPE_CHECKING:
     from incus_actors.services.instances.access import AccessService
 
 _LINK_BYTES_MAX = 4096
+_PREFIXES = ("X-Incus-", "X-LXD-")  #: of headers; pylxd knows only the second
 _KINDS = ("file", "directory", "symlink")
 
 
@@ -82,13 +83,12 @@ def _path(request: web.Request) -> str:
 def _headers(info: FileInfo) -> dict[str, str]:
     # Go's way to write a time
     modified = datetime.fromtimestamp(info.modified, UTC).strftime("%Y-%m-%d %H:%M:%S +0000 UTC")
-    return {
-        "X-Incus-uid": str(info.uid),
-        "X-Incus-gid": str(info.gid),
-        "X-Incus-mode": f"{info.mode:04o}",
-        "X-Incus-modified": modified,
-        "X-Incus-type": info.kind,
-    }
+    facts = {"uid": info.uid, "gid": info.gid, "mode": f"{info.mode:04o}", "modified": modified, "type": info.kind}
+    return {f"{prefix}{name}": str(value) for prefix in _PREFIXES for name, value in facts.items()}
+
+
+def _given(request: web.Request, name: str) -> str:
+    return next((text for prefix in _PREFIXES if (text := request.headers.get(f"{prefix}{name}", "").strip())), "")
 
 
 async def get_file(request: web.Request) -> web.StreamResponse:
@@ -123,8 +123,8 @@ async def _send(
     return response
 
 
-def _number(request: web.Request, header: str, base: int = 10) -> int | None:
-    text = request.headers.get(header, "").strip()
+def _number(request: web.Request, name: str, base: int = 10) -> int | None:
+    text, header = _given(request, name), f"X-Incus-{name}"
     if not text:
         return None
     try:
@@ -138,10 +138,10 @@ def _number(request: web.Request, header: str, base: int = 10) -> int | None:
 
 async def post_file(request: web.Request) -> web.StreamResponse:
     """Write a file, or make a directory or a link."""
-    path, kind = _path(request), request.headers.get("X-Incus-type") or "file"
+    path, kind = _path(request), _given(request, "type") or "file"
     if kind not in _KINDS:
         raise BadRequestError(f"Bad file type: {kind}")
-    write = request.headers.get("X-Incus-write") or "overwrite"
+    write = _given(request, "write") or "overwrite"
     if write not in ("overwrite", "append"):
         raise BadRequestError(f"Bad file write mode: {write}")
     target = ""
@@ -150,9 +150,9 @@ async def post_file(request: web.Request) -> web.StreamResponse:
     new = NewFile(
         path=path,
         kind=cast("FileKind", kind),
-        uid=_number(request, "X-Incus-uid"),
-        gid=_number(request, "X-Incus-gid"),
-        mode=_number(request, "X-Incus-mode", 8),
+        uid=_number(request, "uid"),
+        gid=_number(request, "gid"),
+        mode=_number(request, "mode", 8),
         append=write == "append",
         target=target,
     )

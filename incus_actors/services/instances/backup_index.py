@@ -30,6 +30,8 @@ from incus_actors.state.queries.volumes import BackupRow, VolumeRow
 from incus_actors.state.transactions.instance_snapshots import NewInstanceSnapshot
 
 OTHER_INDEX = "backup/container/backup.yaml"  #: where the oldest archives have what index.yaml lacks
+#: Keys that Incus has given other names.
+_OF_LXD = {"security.devlxd": "security.guestapi", "security.devlxd.images": "security.guestapi.images"}
 
 
 class InstanceIndex(msgspec.Struct, frozen=True):
@@ -155,7 +157,7 @@ def load_index(index: bytes, other: bytes = b"") -> InstanceIndex:
         ephemeral=instance.get("ephemeral") is True,
         created_at=text(instance, "created_at") or ZERO_TIME,
         profiles=tuple(str(profile) for profile in profiles),
-        config=strings(instance.get("config")),
+        config=_config(instance.get("config")),
         devices=_devices(instance.get("devices")),
         snapshots=tuple(one for one in (snapshot_of(found, kind) for found in snapshots) if one.name in listed),
         type=kind,
@@ -169,7 +171,7 @@ def snapshot_of(found: Any, instance_type: str) -> NewInstanceSnapshot:
     name = text(snapshot, "name").rpartition("/")[2]
     check_name(name)
     expires_at = time(snapshot, "expires_at")
-    config, devices = strings(snapshot.get("config")), _devices(snapshot.get("devices"))
+    config, devices = _config(snapshot.get("config")), _devices(snapshot.get("devices"))
     config = {key: value for key, value in config.items() if not key.startswith(HIDDEN_PREFIX)}
     check_config(config, instance_type=instance_type)
     check_own_devices(devices)
@@ -181,6 +183,10 @@ def snapshot_of(found: Any, instance_type: str) -> NewInstanceSnapshot:
         config=config,
         devices=devices,
     )
+
+
+def _config(found: Any) -> dict[str, str]:
+    return {_OF_LXD.get(key, key): value for key, value in strings(found).items()}
 
 
 def _devices(found: Any) -> dict[str, dict[str, str]]:

@@ -156,6 +156,15 @@ async def test_what_a_real_incus_has_exported(machine: Machine) -> None:
     assert (snapshot.created_at, snapshot.devices) == ("2026-12-19T22:36:07.102822315Z", {})
 
 
+async def test_what_a_real_lxd_has_exported(machine: Machine) -> None:
+    await take_in(machine, OF_INCUS.with_name("exported-by-lxd-5.0.2.tar.gz").read_bytes())
+    for config in (machine.config("l1"), machine.instances.snapshots.get("default", "l1", "s0").config):
+        assert (config["user.note"], config["security.guestapi"]) == ("lxd", "false")
+    file = machine.volume("l1") / "rootfs/root/f"
+    assert (file.read_text(), file.stat().st_uid) == ("2\n", 1001000)
+    assert (machine.volume("l1") / "idmap").read_text() == "1000000 1000000\n"
+
+
 async def test_older_archives_have_their_index_in_the_volume(machine: Machine) -> None:
     await take_in(machine, changed(OF_INCUS.read_bytes(), lambda index: index.pop("config")), "old")
     assert machine.config("old")["limits.cpu"] == "1"

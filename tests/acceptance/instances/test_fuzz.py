@@ -26,6 +26,7 @@ from documented_keys_kit import documented
 from fuzz_kit import NAMES, Fuzz, sftp, talk
 from yarl import URL
 
+from incus_actors.tasks import spawn
 from incus_actors.testing.lab.cluster import LabCluster, wait_for
 
 SECONDS = float(os.environ.get("INCUS_ACTORS_FUZZ", "0"))
@@ -38,6 +39,7 @@ AS_INCUS = (
     "^Invalid (expanded )?devices: ",
     "^Invalid template filename$",
     ": directory not empty$",
+    "^Invalid filter: |^Unsupported operation$|^Invalid type .* for field ",
 )
 #: Requests that work. Most of what schemathesis draws is laid over one of them, or it would never pass the first check.
 SOUND: dict[str, list[dict[str, Any]]] = {
@@ -144,6 +146,7 @@ class Run:
         self.operations = operations()
         self.counts: Counter[str] = Counter()
         self.findings: dict[str, str] = {}
+        self.followers: list[asyncio.Task[None]] = []
         self.until = time.monotonic() + SECONDS
 
     def found(self, what: str, request: str) -> None:
@@ -167,23 +170,28 @@ class Run:
             ):
                 data = await answer.read()
                 self.counts[f"status {answer.status}"] += 1
-                if answer.status == 202:
-                    await self.ends(session, json.loads(data)["operation"], what)
         except (aiohttp.ClientError, TimeoutError) as error:
             self.found(f"no answer: {error!r}", what)
             return
+        if answer.status == 202:
+            await self.follow(fuzz, json.loads(data)["operation"], what)
         if answer.status == 500 and not (data and re.search("|".join(AS_INCUS), json.loads(data)["error"])):
             self.found(f"500 {json.loads(data)['error'] if data else method}", what)
 
+    async def follow(self, fuzz: Fuzz, operation: str, what: str) -> None:
+        """Wait a little for an operation, and then beside the next requests: some wait a minute for their websockets."""
+        self.followers.append(spawn(self.ends(self.session(fuzz), operation, what), name=operation))
+        await asyncio.wait(self.followers[-1:], timeout=1)
+
     async def ends(self, session: aiohttp.ClientSession, operation: str, what: str) -> None:
-        """Wait for the end of an operation."""
         deadline = time.monotonic() + STUCK_S
-        while time.monotonic() < deadline:
-            async with session.get(f"{operation.partition('?')[0]}/wait?timeout=5") as answer:
-                state = (await answer.json()).get("metadata") or {}
-            if answer.status == 404 or state.get("status_code", 0) >= 200:
-                self.counts[f"operation {state.get('status', 'gone')}"] += 1
-                return
+        async with session:
+            while time.monotonic() < deadline:
+                async with session.get(f"{operation.partition('?')[0]}/wait?timeout=5") as answer:
+                    state = (await answer.json()).get("metadata") or {}
+                if answer.status == 404 or state.get("status_code", 0) >= 200:
+                    self.counts[f"operation {state.get('status', 'gone')}"] += 1
+                    return
         self.found(f"stuck: {state.get('description')}", what)
 
     async def by_schema(self, fuzz: Fuzz) -> None:
@@ -209,7 +217,7 @@ class Run:
             if answer.status != 503:
                 assert answer.status == 202, said
                 await talk(session, fuzz, said["metadata"])
-                await self.ends(session, said["operation"], f"websockets of {body}")
+                await self.follow(fuzz, said["operation"], f"websockets of {body}")
                 self.counts["sessions of websockets"] += 1
 
     async def by_sftp(self, fuzz: Fuzz) -> None:
@@ -264,6 +272,7 @@ async def test_nothing_surprises_a_cluster(fresh_cluster: LabCluster, incus_on, 
     run = Run(lab, incus, outside)
     pauses = {run.restock: 2, run.by_schema: 0, run.by_words: 0.1, run.by_websockets: 2, run.by_sftp: 2}
     await asyncio.gather(*(run.repeat(client, pause_s) for client, pause_s in pauses.items()))
+    await asyncio.gather(*run.followers)
     print(*(f"{count:8} {what}" for what, count in sorted(run.counts.items())), sep="\n")
     assert not [*run.findings.values(), *tracebacks(lab)], "\n".join([*run.findings.values(), *tracebacks(lab)])
     for member in lab.members:

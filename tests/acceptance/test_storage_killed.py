@@ -317,6 +317,56 @@ def test_killed_while_an_instance_is_read_or_rebuilt(
         tidy()
 
 
+#: What changes an instance that runs, or its copy: the command, who has the file afterwards, and what it may say. Before it, it says
+#: "now" in r1 on m1, "then" in r1's snapshot s0 and in the copy r2 on m2.
+CHANGING = {
+    "restore": ("snapshot restore r1 s0", "r1", ("now", "then")),
+    "refresh": ("copy r1 r2 --refresh", "r2", ("then", "now")),
+    "move": ("move r1 --target m2", "r1", ("now", "now")),
+    "move to another pool": ("move r1 --storage default", "r1", ("now", "now")),
+}
+
+
+@pytest.mark.skipif(not (EVERY or LONG), reason="takes minutes: INCUS_ACTORS_LONG_WORK=1")
+@pytest.mark.may_skip
+@pytest.mark.timeout(3600)
+@pytest.mark.parametrize(
+    ("what", "victim"), [("restore", 0), ("refresh", 1), ("move", 0), ("move", 1), ("move to another pool", 0)]
+)
+def test_killed_while_a_running_instance_is_worked_on(
+    mortals: Mortals, incus_on: Callable[..., Any], what: str, victim: int
+) -> None:
+    """Afterwards it runs, has all of before or all of after, and nothing is left when it is deleted."""
+    dying, incus = mortals.lab.members[victim], incus_on(mortals.lab.members[2])
+    command, holder, (before, after) = CHANGING[what]
+
+    def one_round(number: int) -> list[str]:
+        incus("launch", "tiny", "r1", "-s", "base", "--target", "m1", "-c", "boot.host_shutdown_action=force-stop")
+        incus("exec", "r1", "--", "sh", "-c", "echo then | tee /a >/b")
+        incus("snapshot", "create", "r1", "s0")
+        incus("copy", "r1", "r2", "--target", "m2")
+        incus("exec", "r1", "--", "sh", "-c", "echo now | tee /a >/b")
+        mortals.run(incus, command.split(), dying, dying, Death(number or 10_000, rng.random() < 0.5))
+        steps = mortals.steps(dying)
+        wait_for(lambda: not dying.client.get("/internal/plans"), "all plans end")
+        wait_for(lambda: incus.run("exec", "r1", "--", "true").returncode == 0, "it runs")
+        found = {incus("file", "pull", f"{holder}/{name}", "-").strip() for name in "ab"}
+        assert found in ([{before}, {after}] if number else [{after}])
+        assert incus("list", "^r", "-f", "csv", "-c", "nS").split() == ["r1,1", "r2,1"]
+        incus("delete", "-f", "r1", "r2")
+        return steps
+
+    rng = random.Random(f"{SEED} {what} {victim}")
+    steps = [one_round(0) for _ in range(2)][-1]  # the first time makes directories that stay
+    mortals.rounds -= 2
+    things, numbers = mortals.things(), range(1, len(steps) + 1)
+    for number in numbers if EVERY else sorted(rng.sample(numbers, min(5, len(steps)))):
+        where = f"{what}: {dying.name} dies at step {number} of {len(steps)}: {steps[number - 1]}"
+        print(where)
+        one_round(number)
+        mortals.wait_for_things(things, where)
+
+
 @pytest.mark.timeout(400)
 def test_forty_rounds_through_the_api_leak_nothing(mortals: Mortals, incus_on: Callable[..., Any]) -> None:
     member = mortals.lab.members[1]

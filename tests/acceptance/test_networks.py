@@ -21,6 +21,19 @@ ip route replace default via $router dev $interface
 for d in $dns; do echo nameserver $d >> /etc/resolv.conf; done
 [ -z "$domain" ] || echo search $domain >> /etc/resolv.conf
 """
+#: liblxc, borrowed from the host, runs the tiny image inside a container.
+NESTED = """
+export PATH=$PATH:/host/bin LD_LIBRARY_PATH=/host/lib/$(uname -m)-linux-gnu
+mkdir -p /var/lib/lxc/inner /root/mounted; cd /var/lib/lxc/inner; tar -xzf /root/tiny.tar.gz
+printf 'lxc.%s\\n' rootfs.path=$PWD/rootfs rootfs.mount=/root/mounted net.0.type=empty mount.auto=proc apparmor.profile=unchanged >config
+lxc-start inner; lxc-attach inner -- /bin/cat /proc/1/comm; lxc-stop -k inner
+"""
+SERVICE = """
+cd /etc/systemd/system
+printf '[Socket]\\nListenStream=79\\nAccept=yes\\n[Install]\\nWantedBy=sockets.target\\n' >who.socket
+printf '[Service]\\nExecStart=/bin/hostname\\nStandardInput=socket\\n' >who@.service
+systemctl enable --now who.socket
+"""
 OUTSIDE = "198.51.100.1"  #: on the lab's bridge, reached only through NAT; others rely on nobody having 192.0.2.1
 
 
@@ -148,7 +161,7 @@ def access_lists_decide(incus, host: list[str]) -> None:
 
 @pytest.mark.timeout(900)  # the first of a run builds the image
 @pytest.mark.usefixtures("pairs")
-def test_what_distributions_ship_is_whole_on_the_network_and_has_containers_of_its_own(incus, debian) -> None:
+def test_what_distributions_ship_is_whole_on_the_network_and_has_containers_of_its_own(incus, debian, unified) -> None:
     incus("image", "import", str(debian.unified), "--alias", "debian")
     incus("launch", "debian", "d1", "-c", "security.nesting=true", "--target", "m2", timeout=120)
     try:
@@ -161,20 +174,13 @@ def test_what_distributions_ship_is_whole_on_the_network_and_has_containers_of_i
         for name in ("n2a", "n2a.incus"):
             wait_for(lambda name=name: incus.run(*inside, "getent", "hosts", name).returncode == 0, f"{name} is found")
         assert "1 received" in incus(*inside, "ping", "-c1", "-W20", "n2a")
-        incus(
-            *inside,
-            *[
-                "unshare",
-                "--user",
-                "--map-root-user",
-                "--mount",
-                "--pid",
-                "--fork",
-                "--mount-proc",
-                "ls",
-                "/proc/1/exe",
-            ],
-        )
+        incus("config", "device", "add", "d1", "programs", "disk", "source=/usr", "path=/host", "readonly=true")
+        incus("file", "push", str(unified), "d1/root/tiny.tar.gz")
+        assert incus(*inside, "sh", "-ec", NESTED) == "init\n"
+        incus(*inside, "sh", "-ec", SERVICE)
+        incus("move", "d1", "--target", "m3", timeout=180)
+        asked = (*inside, "bash", "-c", "cat </dev/tcp/127.0.0.1/79")
+        wait_for(lambda: incus.run(*asked).stdout == "d1\n", "its service answers on the other member")
         incus("stop", "d1", "--timeout", "60", timeout=90)
     finally:
         incus("delete", "-f", "d1")
@@ -187,13 +193,19 @@ def test_a_static_address(incus, static) -> None:
         'Error: Invalid devices: Device validation failed for "eth0": '
         'Device IP address "10.9.0.1" not within network "br0" subnet'
     )
-    incus("create", "tiny", "same", "-d", "eth0,ipv4.address=10.140.0.200", "--target", "m2")
+    incus("snapshot", "create", "n2b", "s0")
+    incus("copy", "n2b/s0", "same", "--target", "m2")
     try:
         assert incus.fails("start", "same").startswith(
             'Error: Failed start validation for device "eth0": IP address "10.140.0.200" already defined on another NIC'
         )
+        assert address(incus, "n2b") == static
+        incus("config", "device", "set", "same", "eth0", "ipv4.address=10.140.0.201")
+        incus("start", "same")
+        for key in ("volatile.eth0.hwaddr", "volatile.uuid"):
+            assert incus("config", "get", "same", key) != incus("config", "get", "n2b", key)
     finally:
-        incus("delete", "same")
+        incus("delete", "-f", "same")
 
 
 @pytest.mark.usefixtures("static")

@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 import random
+import subprocess
+from subprocess import PIPE
 
 import pytest
 
@@ -51,7 +53,11 @@ def test_instances_of_a_dead_member_are_shown_as_error_and_come_back(fresh_clust
     incus("image", "import", str(unified), "--alias", "tiny")
     incus("launch", "tiny", "c3", "--target", "m3")
     incus("launch", "tiny", "c1", "--target", "m1")
-    fresh_cluster.members[2].kill()
+    command = ["incus", "exec", "c3", "--", "sh", "-c", "echo begun; sleep 1000"]
+    with subprocess.Popen(command, env=incus.environment, stdin=PIPE, stdout=PIPE, stderr=PIPE, text=True) as waiting:
+        assert waiting.stdout.readline() == "begun\n"
+        fresh_cluster.members[2].kill()
+        assert 'Member "m3" can\'t be reached' in waiting.communicate(timeout=60)[1]  # its operations end
     rows = incus("list", "-f", "csv", "-c", "nsL", timeout=60).split()
     assert rows == ["c1,RUNNING,m1", "c3,ERROR,m3"]
     fresh_cluster.members[2].start()

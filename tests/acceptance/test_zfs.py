@@ -41,6 +41,12 @@ def test_containers_and_volumes_on_zfs(lab, incus_on, unified) -> None:
     incus("exec", "z3", "--", "touch", "/root/mine")
     incus("config", "set", "z3", "user.actors.ha=copy")
     assert "mine" not in incus("exec", "z2", "--", "ls", "/root")  # a clone of the same image
+    incus("snapshot", "create", "z2", "s0")
+    incus("exec", "z2", "--", "touch", "/root/later")
+    incus("move", "z2", "--target", "m3")
+    assert incus("exec", "z2", "--", "ls", "/root") == "later\n"
+    incus("snapshot", "restore", "z2", "s0")
+    assert incus("exec", "z2", "--", "ls", "/root") == ""
     incus("storage", "volume", "create", "z", "v", "--target", "m1", "size=20MiB")
     incus("storage", "volume", "snapshot", "create", "z", "v", "s")
     incus("storage", "volume", "copy", "z/v", "z/w", "--target", "m1", "--destination-target", "m2")

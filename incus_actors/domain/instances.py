@@ -260,6 +260,15 @@ def idmap_json(entries: Iterable[tuple[bool, bool, int, int, int]]) -> str:
     )
 
 
+def with_own_identity(old: Config, new: Config) -> dict[str, str]:
+    """Return `new`; if that is the configuration of another instance, with the volatile keys of `old`. `incus copy --refresh` ends by
+    writing the source's, which a restricted project may not set."""
+    if not all(new.get(key) and new[key] != old.get(key) for key in ("volatile.uuid", "volatile.uuid.generation")):
+        return dict(new)
+    given = {key: value for key, value in new.items() if not key.startswith("volatile.")}
+    return given | {key: value for key, value in old.items() if key.startswith("volatile.")}
+
+
 def check_volatile_kept(old: Config, new: Config) -> None:
     """Raise MemberError when a user's PUT drops volatile idmap keys."""
     if any(key.startswith("volatile.idmap.") and not new.get(key) for key in old):

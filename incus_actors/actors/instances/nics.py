@@ -130,7 +130,18 @@ async def check_start(host: Host, record: InstanceRecord) -> None:
             check_nic(name, nic, networks, project=project)
         except BadRequestError as error:
             raise BadRequestError(f'Failed start validation for device "{name}": {error}') from None
-    await _check_conflicts(host, record, dict.fromkeys(_nics(record), "start"))
+    stages = dict.fromkeys(_nics(record), "start")
+    await _check_conflicts(host, record, stages)
+    devices = _with_hwaddrs(record)  # `incus copy --refresh` gives a copy those of its source
+    if own := {devices[name]["hwaddr"] for name in stages if "hwaddr" in devices[name]}:
+        twins = (
+            queries.by_id(host.database(), one)
+            for one in queries.having_hwaddr(host.database(), own)
+            if one != record.id
+        )
+        here = (one for one in twins if one is not None and one.node_id == record.node_id)
+        running = [_with_hwaddrs(one) for one in here if host.status(one) is not RunStatus.STOPPED]
+        nic_conflicts.check_conflicts(record.name, devices, stages, running, networks)
 
 
 @contextmanager

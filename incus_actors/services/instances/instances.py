@@ -27,6 +27,7 @@ from incus_actors.domain.instance_config import check_config
 from incus_actors.domain.instances import ProfileLayer
 from incus_actors.domain.names import check_instance_name
 from incus_actors.domain.placement import Candidate
+from incus_actors.domain.project_rules import restricted
 from incus_actors.errors import ApiError, BadRequestError, ConflictError, MemberError, NotFoundError
 from incus_actors.model.architectures import number_of
 from incus_actors.model.caller import Caller
@@ -264,7 +265,13 @@ class InstanceService:
         self, project: str, name: str, put: InstancePut, caller: Caller | None = None, *, expect: Expect | None = None
     ) -> None:
         """Replace what a user may change. Raises what the operation shows as its error; PreconditionFailedError."""
-        await self._update(project, name, lambda _record: put, caller, expect)
+
+        def wanted(record: InstanceRecord) -> InstancePut:
+            if not restricted(project_guard.config_of(self._host.database(), project)):
+                return put
+            return msgspec.structs.replace(put, config=rules.with_own_identity(record.config, put.config))
+
+        await self._update(project, name, wanted, caller, expect)
 
     async def patch(
         self,

@@ -283,6 +283,18 @@ async def test_one_name_runs_once_on_a_bridge(nics_machine):
     assert machine.driver.running == {"other_c1": RunStatus.RUNNING}
 
 
+async def test_a_refreshed_copy_does_not_run_beside_the_one_whose_mac_address_it_has(nics_machine):
+    machine = nics_machine
+    for name in ("c1", "c2"):
+        await machine.create(name, start=name == "c1", devices={"eth0": {"type": "nic", "network": "b1"}})
+    mac = machine.config("c1")["volatile.eth0.hwaddr"]
+    await machine.instances.life.patch("default", "c2", InstancePatch(config={"volatile.eth0.hwaddr": mac}))
+    with pytest.raises(BadRequestError, match=f'"eth0": MAC address "{mac}" already defined on another NIC$'):
+        await (await actor(machine, "c2")).ask(Start(), deadline_s=5)
+    await (await actor(machine, "c1")).ask(Stop(force=True), deadline_s=5)
+    await (await actor(machine, "c2")).ask(Start(), deadline_s=5)
+
+
 async def test_one_whose_address_another_instance_has_does_not_start(nics_machine):
     machine = nics_machine
     nic = {"type": "nic", "network": "b1", "ipv4.address": "10.0.0.9"}

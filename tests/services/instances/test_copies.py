@@ -183,6 +183,17 @@ async def test_a_refresh_brings_what_has_changed_with_new_snapshots_and_without_
     assert len((await api("GET", f"{ALL}/c2/snapshots"))[1]) == 2
 
 
+async def test_in_a_restricted_project_a_refreshed_copy_gets_the_settings_and_keeps_its_identity(machine, api):
+    """The stock client ends a refresh with a PUT of all that the source has."""
+    await api("POST", ALL, copy_of("c1", "c2"))
+    await api("PATCH", f"{ALL}/c1", {"config": {"user.new": "1"}})
+    restrict = "INSERT INTO projects_config (project_id, key, value) VALUES (1, 'restricted', 'true')"
+    await machine.execute(restrict, topic="projects")
+    before, (_, source) = machine.config("c2"), await api("GET", f"{ALL}/c1")
+    assert (await api("PUT", f"{ALL}/c2", source))[0] == 200
+    assert machine.config("c2") == {**before, "user.new": "1"}
+
+
 async def test_a_refresh_that_fails_leaves_what_was_there(machine, api, monkeypatch):
     assert (await api("POST", ALL, copy_of("c1", "c2")))[0] == 200
     (machine.volume("c1") / "rootfs/etc/content").write_text("later")

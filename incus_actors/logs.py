@@ -61,8 +61,10 @@ class JsonFormatter(logging.Formatter):
 
 
 def _is_news(record: logging.LogRecord) -> bool:
-    """What is no HTTP at all gets its answer; a traceback of each would let strangers fill the disk."""
-    return not record.exc_info or type(record.exc_info[1]).__module__ != "aiohttp.http_exceptions"
+    """What is no HTTP at all gets its answer; a traceback of each would let strangers fill the disk. Nor is it news that a client has
+    left in the middle of an answer."""
+    error = record.exc_info[1] if record.exc_info else None
+    return type(error).__module__ != "aiohttp.http_exceptions" and not isinstance(error, ConnectionResetError)
 
 
 def configure(*, level: int, log_format: str, logfile: Path | None = None) -> None:

@@ -182,6 +182,8 @@ class Chain(Struct, eq=False):
         follower = self.followers.get(member)
         if follower is not None:
             follower.has, follower.ask, follower.heard = frozenset(names) & self.own, False, True
+            if follower.problem == UNREACHED:
+                follower.problem = ""
 
     def pending(self, member: int) -> tuple[Part, ...]:
         """Return what a member lacks, in the order in which it needs it: each part builds on the one before."""

@@ -186,3 +186,5 @@ def test_a_member_is_stuck_when_it_answers_and_takes_nothing_for_a_minute() -> N
     assert (chain.stuck(STUCK_MS - 1), chain.stuck(STUCK_MS)) == ([], [2])
     chain.told(2, [])
     assert chain.stuck(STUCK_MS) == [], "it lacks nothing"
+    chain.told(3, [])
+    assert chain.followers[3].problem == "", "it has been reached"

@@ -24,6 +24,7 @@ from incus_actors.domain.instance_config import is_true, start_priority
 from incus_actors.domain.leases.leases import SHARED
 from incus_actors.drivers.base import RunStatus
 from incus_actors.drivers.storage.generations import Generations, part_of
+from incus_actors.drivers.storage.mounts import has_failed
 from incus_actors.drivers.storage.specs import PoolSpec, VolumeSpec
 from incus_actors.drivers.storage.volume_frames import Unpacking
 from incus_actors.errors import UNREADABLE, ApiError, MemberError
@@ -254,6 +255,8 @@ class CopyHolder:
             _log.warning("%s runs on another member now: it is ended here", record.name)
             await host.driver.stop(host.status_spec(record), force=True)
             await host.guests.closed(record.id)
+        if await asyncio.to_thread(has_failed, driver.volume_path(volume)):
+            return f'the disk of storage pool "{volume.pool.name}" has failed'
         for key, other in {**self._attached(record), **await self._detached(record, volume.pool)}.items():
             if driver.has_volume(other):
                 await self._put_aside(record, other, key)

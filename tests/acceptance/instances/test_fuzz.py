@@ -35,11 +35,11 @@ OPENAPI = Path(__file__).parents[2] / "contract" / "instances-openapi.yaml"
 STUCK_S = 120
 #: Refusals of bad input to which Incus 6.0.4 gives the status 500, and so must we. Each was seen there.
 AS_INCUS = (
-    "^Invalid config: ",
-    "^Invalid (expanded )?devices: ",
-    "^Invalid template filename$",
-    ": directory not empty$",
-    "^Invalid filter: |^Unsupported operation$|^Invalid type .* for field ",
+    "^Invalid (config|devices|expanded devices|root disk device|filter): ",
+    "^Invalid template filename$|^Unsupported operation$|^Invalid type .* for field ",
+    "^Duplicate profile found|^Requested profile .* doesn't exist|^Cannot update root disk device pool name",
+    "^Failed checking if instance (creation|update) allowed: |^Must specify one of alias, fingerprint or properties",
+    ": (directory not empty|is a directory|device or resource busy|file name too long)$",
 )
 #: Requests that work. Most of what schemathesis draws is laid over one of them, or it would never pass the first check.
 SOUND: dict[str, list[dict[str, Any]]] = {
@@ -175,7 +175,7 @@ class Run:
             return
         if answer.status == 202:
             await self.follow(fuzz, json.loads(data)["operation"], what)
-        if answer.status == 500 and not (data and re.search("|".join(AS_INCUS), json.loads(data)["error"])):
+        if answer.status == 500 and not (data and re.search("|".join(AS_INCUS), json.loads(data)["error"], re.DOTALL)):
             self.found(f"500 {json.loads(data)['error'] if data else method}", what)
 
     async def follow(self, fuzz: Fuzz, operation: str, what: str) -> None:

@@ -157,7 +157,9 @@ class LxcHost:
     def machine(self) -> Machine:
         """Return what limits are measured against."""
         layout = self.layout
-        versions = {name: 1 if name in layout.v1 else 2 for name in _CONTROLLERS if layout.has(name)}
+        # Where there are groups of both versions, liblxc leaves the limits of version 2 out without a word.
+        usable = layout.v1 or layout.v2_controllers
+        versions = {name: 1 if layout.v1 else 2 for name in _CONTROLLERS if name in usable}
         if not layout.v1 and layout.v2 is not None:
             versions["devices"] = 2  # by BPF, no controller file
         weighs_io = (layout.v1["blkio"] / "blkio.weight").exists() if "blkio" in layout.v1 else layout.has("io")

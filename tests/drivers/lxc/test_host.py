@@ -45,3 +45,11 @@ async def test_who_is_cancelled_at_the_end_of_a_standstill_hides_no_freeze(
             assert not host.is_paused(running)
     (group / "cgroup.freeze").write_text("1")
     assert host.is_paused(running)
+
+
+def test_beside_groups_of_version_1_those_of_version_2_limit_nothing(tmp_path: Path) -> None:
+    host = LxcHost(tmp_path)
+    host.layout = CgroupLayout({"memory": tmp_path}, tmp_path, frozenset({"hugetlb"}))
+    assert host.machine().versions == {"memory": 1}
+    host.layout = CgroupLayout({}, tmp_path, frozenset({"hugetlb"}))
+    assert host.machine().versions == {"hugetlb": 2, "devices": 2}

@@ -296,6 +296,8 @@ def test_killed_while_an_instance_is_read_or_rebuilt(
             owner.client.run("DELETE", f"{backups}/{file.name}")
         for url in set(owner.client.get("/1.0/images")) - images:  # the client gives it its alias afterwards
             owner.client.run("DELETE", url)
+            its = f"*/images/{url.rpartition('/')[2]}*"
+            wait_for(lambda its=its: not list(owner.directory.parent.glob(its)), f"{what}: the files of the image go")
 
     for _ in range(2):  # the first time makes directories that stay
         with mortals.armed(owner, 0):

@@ -19,6 +19,7 @@ from incus_actors.drivers.lxc.host import LxcHost
 from incus_actors.drivers.lxc.running import RunningContainer
 from incus_actors.errors import BadRequestError
 
+_REFUSED = "Failed to attach to the console"  #: said by lxc_helper.py: liblxc gives no reason
 TAKEN = "This console is already connected. Force is required to take it over."
 _OWN_USERS = Path("/proc/self/ns/user")
 
@@ -69,7 +70,14 @@ class Consoles:
             await other.close()
         argv = helper_argv("lxc_helper", "console", str(self._extension))
         fields = [("name", spec.disk_name), ("path", str(host.lxc_path))]
-        console = await HelperExecSession.begin(argv, fields, ExecRequest((), {}, interactive=True))
+        try:
+            console = await HelperExecSession.begin(argv, fields, ExecRequest((), {}, interactive=True))
+        except DriverError as error:
+            if str(error) != _REFUSED:
+                raise
+            raise BadRequestError(
+                f"{error}: somebody else was faster, or the instance is starting or stopping"
+            ) from None
         self._attached[spec.instance_dir] = console
         return console
 

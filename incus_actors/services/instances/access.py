@@ -18,10 +18,8 @@ from typing import Any, Final
 
 from msgspec import Struct
 
-from incus_actors.actors.host import STORAGE_PATH, Host, source_of
+from incus_actors.actors.host import Host, source_of
 from incus_actors.actors.instances.old_output import EXEC_OUTPUT
-from incus_actors.actors.runtime.system import ActorSystem
-from incus_actors.actors.storage.messages import ActivateVolume
 from incus_actors.drivers import file_access
 from incus_actors.drivers.base import ConsoleSession, RunStatus
 from incus_actors.drivers.child import Field
@@ -35,7 +33,6 @@ from incus_actors.services.instances.helpers import InstanceHelpers
 from incus_actors.services.instances.instances import InstanceService
 from incus_actors.services.urls import url_of
 
-ACTIVATE_S = 60.0
 CONSOLE_LOG: Final = "console.log"
 OUTPUTS_TOGETHER: Final = 256  #: each may write this part of what is left before all files are looked at again
 OUTPUT_BYTES_MAX: Final = 1 << 30  #: of what commands of one instance have written, all together
@@ -59,10 +56,9 @@ def check_console(kind: str) -> None:
 class AccessService:
     """`project` in every method is the one that the request names; all raise NotFoundError "Instance not found"."""
 
-    def __init__(self, host: Host, system: ActorSystem, instances: InstanceService, helpers: InstanceHelpers) -> None:
+    def __init__(self, host: Host, instances: InstanceService, helpers: InstanceHelpers) -> None:
         self._helpers = helpers
         self._host = host
-        self._system = system
         self._instances = instances
 
     def _tell(self, action: str, instance: tuple[str, str], caller: Caller | None, **context: Any) -> None:
@@ -85,12 +81,8 @@ class AccessService:
                 await helper.close()
 
     async def _open(self, project: str, name: str, command: Command, fields: Sequence[Field]) -> FileHelper:
-        record = self._instances.record(project, name)
-        if record.phase:
-            raise NotFoundError("Instance not found")
-        volume = self._host.volume_of(record)
-        await self._system.ref(STORAGE_PATH).ask(ActivateVolume(volume), deadline_s=ACTIVATE_S)
-        return await self._host.driver.files(self._host.spec(record), command, fields)
+        async with self._instances.mounted(project, name) as record:
+            return await self._host.driver.files(self._host.spec(record), command, fields)
 
     @asynccontextmanager
     async def read_file(

@@ -8,19 +8,22 @@ from __future__ import annotations
 
 import asyncio
 import logging
-from collections.abc import Awaitable, Callable, Collection, Mapping
+from collections.abc import AsyncIterator, Awaitable, Callable, Collection, Mapping
+from contextlib import asynccontextmanager
 from pathlib import Path
 from typing import Any, Protocol
 
 import msgspec
 
-from incus_actors.actors.host import INSTANCES_PATH, STATES_PATH, Host
+from incus_actors.actors.host import INSTANCES_PATH, STATES_PATH, STORAGE_PATH, Host
 from incus_actors.actors.instances import disks
 from incus_actors.actors.instances.instances import CHANGE_S, ChangeAll, state_message
 from incus_actors.actors.instances.messages import ActorFor, Delete, Rename, Update
+from incus_actors.actors.instances.snapshot_plans import check_idle
 from incus_actors.actors.instances.states import CollectStates, read_state, read_states, shown_status
 from incus_actors.actors.runtime.ref import AskError
 from incus_actors.actors.runtime.system import ActorSystem
+from incus_actors.actors.storage.messages import ActivateVolume
 from incus_actors.consensus.commit import Expect, until_unchanged
 from incus_actors.domain import instances as rules
 from incus_actors.domain.instance_config import check_config
@@ -28,7 +31,8 @@ from incus_actors.domain.instances import ProfileLayer
 from incus_actors.domain.names import check_instance_name
 from incus_actors.domain.placement import Candidate
 from incus_actors.domain.project_rules import restricted
-from incus_actors.errors import ApiError, BadRequestError, ConflictError, MemberError, NotFoundError
+from incus_actors.drivers.base import DriverError
+from incus_actors.errors import ApiError, BadRequestError, ConflictError, MemberError, NotFoundError, UnavailableError
 from incus_actors.model.architectures import number_of
 from incus_actors.model.caller import Caller
 from incus_actors.model.instances import (
@@ -56,6 +60,7 @@ from incus_actors.tasks import let_others
 
 _log = logging.getLogger(__name__)
 
+ACTIVATE_S = 60.0
 STATES_S = 1.0  #: a member that takes longer to tell its states is shown as unreachable
 OWN_STATES_S = 7.0  #: the same for this member: it is there, however busy
 REFERENCE_S = 30.0
@@ -159,8 +164,26 @@ class InstanceService:
         if found is None:
             raise queries.missing(self._host.database(), project, name)
         if found.node_id != self._host.member_id():
-            raise MemberError("Server isn't ready yet", remedy="the instance moved while it was asked for")
+            raise UnavailableError("Server isn't ready yet", remedy="the instance moved while it was asked for")
         return found
+
+    @asynccontextmanager
+    async def mounted(self, project: str, name: str) -> AsyncIterator[InstanceRecord]:
+        """Give an instance of this member for work on its volume. Raises as `record`, also for one that is half made or half removed, or has
+        gone meanwhile; BadRequestError if the work fails beside a plan that has the instance; DriverError."""
+        record = self.record(project, name)
+        if record.phase:
+            raise NotFoundError("Instance not found")
+        volume = self._host.volume_of(record)
+        try:
+            await self._system.ref(STORAGE_PATH).ask(ActivateVolume(volume), deadline_s=ACTIVATE_S)
+            yield record
+        except (DriverError, OSError):
+            now = self.record(project, name)
+            check_idle(self._host, now)
+            if (now.id, self._host.volume_of(now).pool.name) != (record.id, volume.pool.name):
+                raise NotFoundError("Instance not found") from None
+            raise
 
     def location(self, project: str, name: str) -> InstanceLocation:
         """Return where an instance is. Raises NotFoundError "Instance not found"."""

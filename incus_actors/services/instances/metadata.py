@@ -14,9 +14,7 @@ from weakref import WeakValueDictionary
 
 import msgspec
 
-from incus_actors.actors.host import STORAGE_PATH, Host
-from incus_actors.actors.runtime.system import ActorSystem
-from incus_actors.actors.storage.messages import ActivateVolume
+from incus_actors.actors.host import Host
 from incus_actors.consensus.commit import Expect
 from incus_actors.drivers.images import metadata as files
 from incus_actors.errors import MemberError
@@ -59,16 +57,14 @@ class MetadataPatch(msgspec.Struct, kw_only=True):
 class MetadataService:
     """`instance` is (project, name) of an instance; all methods raise NotFoundError "Instance not found"."""
 
-    def __init__(self, host: Host, system: ActorSystem, instances: InstanceService) -> None:
+    def __init__(self, host: Host, instances: InstanceService) -> None:
         self._host = host
-        self._system = system
         self._instances = instances
         self._changing: WeakValueDictionary[tuple[str, str], asyncio.Lock] = WeakValueDictionary()
 
     async def _at(self, instance: tuple[str, str], work: Callable[[Path], T]) -> T:
-        volume = self._host.volume_of(self._instances.record(*instance))
-        await self._system.ref(STORAGE_PATH).ask(ActivateVolume(volume), deadline_s=60)
-        return await asyncio.to_thread(work, self._host.volume_path(volume))
+        async with self._instances.mounted(*instance) as record:
+            return await asyncio.to_thread(work, self._host.volume_path(self._host.volume_of(record)))
 
     def _tell(self, action: str, instance: tuple[str, str], caller: Caller | None, **context: Any) -> None:
         project, name = instance

@@ -91,7 +91,7 @@ def build(
         host, system, images, images.remotes, placer, rng=rng if rng is not None else random.SystemRandom()
     )
     helpers = InstanceHelpers(host)
-    access, metadata = AccessService(host, system, life, helpers), MetadataService(host, system, life)
+    access, metadata = AccessService(host, life, helpers), MetadataService(host, life)
     rebuilder = RebuildService(host, system, life, images, images.remotes)
     snapshots = InstanceSnapshotService(host, system, life)
     host.on_started = snapshots.started

@@ -33,12 +33,13 @@ SECONDS = float(os.environ.get("INCUS_ACTORS_FUZZ", "0"))
 SEED = int(os.environ.get("INCUS_ACTORS_FUZZ_SEED") or time.time_ns() % 1_000_000)
 OPENAPI = Path(__file__).parents[2] / "contract" / "instances-openapi.yaml"
 STUCK_S = 120
-#: Refusals of bad input to which Incus 6.0.4 gives the status 500, and so must we. Each was seen there.
+#: Refusals of bad input to which Incus 6.0.4 gives the status 500, and so must we: among them all that a PATCH is refused for.
 AS_INCUS = (
     "^Invalid (config|devices|expanded devices|root disk device|filter): ",
     "^Invalid template filename$|^Unsupported operation$|^Invalid type .* for field ",
     "^Duplicate profile found|^Requested profile .* doesn't exist|^Cannot update root disk device pool name",
     "^Failed checking if instance (creation|update) allowed: |^Must specify one of alias, fingerprint or properties",
+    "^Instance is busy running |^Unable to perform live container migration",
     ": (directory not empty|is a directory|device or resource busy|file name too long)$",
 )
 #: Requests that work. Most of what schemathesis draws is laid over one of them, or it would never pass the first check.
@@ -175,8 +176,10 @@ class Run:
             return
         if answer.status == 202:
             await self.follow(fuzz, json.loads(data)["operation"], what)
-        if answer.status == 500 and not (data and re.search("|".join(AS_INCUS), json.loads(data)["error"], re.DOTALL)):
-            self.found(f"500 {json.loads(data)['error'] if data else method}", what)
+        if answer.status == 500 and method == "HEAD":
+            await self.send(fuzz, "GET", path, headers, body)  # which tells why
+        elif answer.status == 500 and not (re.search("|".join(AS_INCUS), json.loads(data)["error"], re.DOTALL)):
+            self.found(f"500 {json.loads(data)['error']}", what)
 
     async def follow(self, fuzz: Fuzz, operation: str, what: str) -> None:
         """Wait a little for an operation, and then beside the next requests: some wait a minute for their websockets."""

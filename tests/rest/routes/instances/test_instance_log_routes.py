@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import os
+import shutil
 
 import pytest
 
@@ -61,6 +62,18 @@ async def test_metadata_is_shown_and_changed(api):
     found = (await api("GET", f"{URL}/metadata"))[1]
     assert found["properties"] == {}
     assert found["templates"]["/etc/x"] == {**template, "create_only": False, "properties": {}}
+
+
+async def test_metadata_of_an_instance_that_goes_meanwhile_is_not_found(api, monkeypatch):
+    activate = api.machine.storage.activate_volume
+
+    async def too_late(volume):
+        await api.machine.execute("DELETE FROM instances")
+        shutil.rmtree(api.machine.volume("c1"))
+        return await activate(volume)
+
+    monkeypatch.setattr(api.machine.storage, "activate_volume", too_late)
+    assert (await api("PUT", f"{URL}/metadata", {}))[0] == 404
 
 
 async def test_templates(api):

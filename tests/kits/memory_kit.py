@@ -8,6 +8,7 @@ import os
 import pty
 import termios
 import tty
+from collections.abc import AsyncIterator
 from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any
@@ -281,3 +282,14 @@ class QueueWire:
         other: asyncio.Queue[Any] = asyncio.Queue(8)
         gone = asyncio.Event()
         return cls(one, other, gone), cls(other, one, gone)
+
+
+@dataclass
+class MachineDriver(MemoryDriver):
+    """Says when its machines stand still."""
+
+    @contextlib.asynccontextmanager
+    async def still(self, spec: InstanceSpec) -> AsyncIterator[None]:
+        self.calls.append(f"still {spec.disk_name}")
+        yield
+        self.calls.append(f"goes on {spec.disk_name}")

@@ -223,13 +223,18 @@ def still(
 
 
 async def _held(host: Host, volume: VolumeSpec, chunks: AsyncGenerator[bytes, None]) -> AsyncGenerator[bytes, None]:
-    record = instance_queries.find(host.database(), volume.project, volume.name)
-    async with contextlib.AsyncExitStack() as held:
-        if record is not None and record.node_id == host.member_id():
-            await held.enter_async_context(host.driver.still(host.status_spec(record)))
-        async with contextlib.aclosing(chunks):
-            async for chunk in chunks:
-                yield chunk
+    async with held(host, volume, ""), contextlib.aclosing(chunks):
+        async for chunk in chunks:
+            yield chunk
+
+
+def held(host: Host, volume: VolumeSpec, snapshot: str) -> contextlib.AbstractAsyncContextManager[None]:
+    """Have the virtual machine whose volume this is write nothing for the length of the block, unless only a `snapshot` is read."""
+    is_read = volume.kind == "virtual-machine" and not snapshot
+    record = instance_queries.find(host.database(), volume.project, volume.name) if is_read else None
+    if record is None or record.node_id != host.member_id():
+        return contextlib.nullcontext()
+    return host.driver.still(host.status_spec(record))
 
 
 def volumes_of(host: Host, project: str, devices: Devices) -> list[VolumeSpec]:

@@ -91,12 +91,14 @@ class InstanceMigrationService:
         """Return what is to be sent. Raises what is refused before the operation begins."""
         record = self._life.record(project, name)
         check_idle(self._host, record)
-        if record.type != "container":
-            raise NotImplementedHereError("Virtual machines can't be copied to other servers yet", remedy="export it")
         if snapshot:
             self._snapshots.get(project, name, snapshot)
         elif post.live and self._host.status(record) is not RunStatus.STOPPED:
-            raise MemberError(NO_CRIU)
+            if record.type == "container":
+                raise MemberError(NO_CRIU)
+            raise NotImplementedHereError(
+                "A machine's memory goes to no other server", remedy="--stateless leaves it out"
+            )
         return Departing(record, snapshot, post.instance_only or bool(snapshot))
 
     async def send(self, departing: Departing, line: Line) -> None:
@@ -150,6 +152,8 @@ class InstanceMigrationService:
     async def _fill(
         self, arrival: Arrival, record: InstanceRecord, volume: VolumeSpec, origin: Origin, *, alone: bool
     ) -> Transaction:
+        if record.type == "virtual-machine" and not arrival.offer.ours:
+            raise NotImplementedHereError("Virtual machines can't be copied from a real Incus yet", remedy="import it")
         index = await arrival.agree(volume.pool.driver, "filesystem", alone=alone)
         rows = taken_over(record, await self._snapshots_in(record, index, arrival))
         self._host.check(rows.guards)

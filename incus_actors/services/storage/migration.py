@@ -21,7 +21,7 @@ from msgspec import Struct
 from msgspec.structs import replace
 
 from incus_actors.actors.host import STORAGE_PATH, Host
-from incus_actors.actors.instances.disks import spec_of
+from incus_actors.actors.instances.disks import held, spec_of
 from incus_actors.actors.runtime.system import ActorSystem
 from incus_actors.actors.storage.messages import Bring, CreateVolume, ReceiveVolume, RefreshVolume
 from incus_actors.drivers import rsync
@@ -29,7 +29,7 @@ from incus_actors.drivers.rsync import Wire
 from incus_actors.drivers.storage.base import RAW, TAR, choose_form
 from incus_actors.drivers.storage.specs import VolumeSpec
 from incus_actors.drivers.storage.volume_frames import Unpacking
-from incus_actors.errors import ApiError, BadRequestError, MemberError
+from incus_actors.errors import ApiError, BadRequestError, MemberError, NotImplementedHereError
 from incus_actors.model.migration import WHOLE, Header, OfferedSnapshot, Outcome, refusal
 from incus_actors.services.storage import refresh as refreshes
 from incus_actors.services.storage.refresh import CountingWire, receive
@@ -122,8 +122,10 @@ class VolumePost:
             await files.end()
             return
         driver, volume = self._host.storage[parcel.row.driver], spec_of(self._host, parcel.row)
-        for name in (*names, ""):
-            async with driver.readable(volume, name or parcel.snapshot) as path:
+        if not form and volume.kind == "virtual-machine":
+            raise NotImplementedHereError("Virtual machines can't be copied to a real Incus yet", remedy="export it")
+        for name in (*names, parcel.snapshot):
+            async with held(self._host, volume, name), driver.readable(volume, name) as path:
                 await rsync.send(path, files, whole=form == WHOLE)
 
     # --- taking in ------------------------------------------------------------------------------------------

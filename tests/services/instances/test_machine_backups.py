@@ -2,19 +2,16 @@
 
 from __future__ import annotations
 
-import contextlib
 import io
 import os
 import tarfile
 from collections.abc import AsyncIterator
-from dataclasses import dataclass
 from pathlib import Path
 
 import pytest
 from instance_kit import Machine, chunks, ignore, machines, served
-from memory_kit import MemoryDriver
+from memory_kit import MachineDriver
 
-from incus_actors.drivers.base import InstanceSpec
 from incus_actors.drivers.instances import InstanceDrivers
 from incus_actors.errors import ApiError
 from incus_actors.model.instances import InstanceBackupsPost, InstanceSnapshotsPost, InstanceSource
@@ -22,17 +19,6 @@ from incus_actors.services.storage.volume_tools import VolumeAddress
 
 pytestmark = pytest.mark.skipif(os.geteuid() != 0, reason="the kit makes a storage pool: run as root")
 SIZE = 8 << 20
-
-
-@dataclass
-class MachineDriver(MemoryDriver):
-    """Says when its machines stand still."""
-
-    @contextlib.asynccontextmanager
-    async def still(self, spec: InstanceSpec) -> AsyncIterator[None]:
-        self.calls.append(f"still {spec.disk_name}")
-        yield
-        self.calls.append(f"goes on {spec.disk_name}")
 
 
 @pytest.fixture

@@ -8,10 +8,11 @@ import os
 import pytest
 from files_kit import check_strange_files, strange_files
 from instance_kit import ignore, machines, served
-from memory_kit import QueueWire
+from memory_kit import MachineDriver, QueueWire
 from msgspec.structs import replace
 
 from incus_actors.drivers.base import DriverError, RunStatus
+from incus_actors.drivers.instances import InstanceDrivers
 from incus_actors.errors import ApiError, BadRequestError, MemberError
 from incus_actors.model.caller import Caller
 from incus_actors.model.instances import InstancePost, InstanceSource, InstancesPost
@@ -72,10 +73,10 @@ def posted(name, *, refresh=False, alone=False, **config):
     return InstancesPost(name=name, architecture="x86_64", config=config, source=source, type="container")
 
 
-async def migrate(first, second, post, *, snapshot="", limited=False):
+async def migrate(first, second, post, *, snapshot="", limited=False, name="c1"):
     away, come = first.instances.migrations, second.instances.migrations
     leaving = InstancePost(migration=True, instance_only=post.source.instance_only)
-    departing = away.check_source("default", "c1", leaving, snapshot)
+    departing = away.check_source("default", name, leaving, snapshot)
     target = second.instances.refreshes.target("default", post)
 
     async def take(line):
@@ -316,3 +317,26 @@ async def test_so_is_its_answer_to_an_index(pair, monkeypatch):
     monkeypatch.setattr(migration, "OUTCOME_BYTES_MAX", 10)
     sent, _ = await migrate(*pair, posted("c2"))
     assert str(sent) == "The other server says too much"
+
+
+@pytest.mark.parametrize("real", [False, True])
+async def test_a_running_machine_goes_to_a_server_of_ours_as_one_moment_of_it(pair, monkeypatch, real):
+    first, second = pair
+    for machine in pair:
+        machine.host.driver = InstanceDrivers({"container": machine.driver, "virtual-machine": MachineDriver()})
+    root = {"root": {"type": "disk", "path": "/", "pool": "local", "size": "8MiB"}}
+    await first.create("v1", type="virtual-machine", source=InstanceSource(type="none"), devices=root, start=True)
+    here, there = (one.server.directory / "storage-pools/local/virtual-machines/v1/root.img" for one in pair)
+    if real:
+        offer = Mail._offer
+        monkeypatch.setattr(Mail, "_offer", lambda *arguments: replace(offer(*arguments), ours=()))
+    for refresh in (False, True):
+        here.write_bytes(os.urandom(8 << 20))
+        post = replace(posted("v1", refresh=refresh), type="virtual-machine", devices=root)
+        sent, taken = await migrate(first, second, post, name="v1")
+        if real:
+            assert "can't be copied from a real Incus" in str(taken)
+            assert not there.exists()
+            return
+        assert (sent, taken, there.read_bytes()) == (None, None, here.read_bytes())
+    assert first.host.driver.of("virtual-machine").calls[-4:] == ["still v1", "goes on v1"] * 2

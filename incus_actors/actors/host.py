@@ -12,7 +12,7 @@ import secrets
 import time
 import weakref
 from collections import Counter
-from collections.abc import AsyncGenerator, AsyncIterator, Callable, Iterable, Iterator, Mapping, Sequence
+from collections.abc import AsyncGenerator, AsyncIterator, Awaitable, Callable, Iterable, Iterator, Mapping, Sequence
 from functools import lru_cache
 from pathlib import Path
 from typing import Protocol
@@ -36,6 +36,7 @@ from incus_actors.drivers.images.base import ImageStore
 from incus_actors.drivers.instances import InstanceDrivers
 from incus_actors.drivers.lxc import hardware
 from incus_actors.drivers.networks.dnsmasq import Lease
+from incus_actors.drivers.rsync import Wire
 from incus_actors.drivers.storage.base import StorageDriver
 from incus_actors.drivers.storage.generations import Generations
 from incus_actors.drivers.storage.specs import PoolSpec, VolumeSpec
@@ -238,6 +239,8 @@ class Host(Struct, dict=True):
     lifecycle: Lifecycle
     clock_ns: Callable[[], int] = time.time_ns
     departures: dict[str, Leaving] = field(default_factory=dict)  #: by a secret name
+    #: Of machines that move while they run: a secret name → what joins another member to it (actors/instances/live.py)
+    sockets: dict[str, Callable[[Wire], Awaitable[None]]] = field(default_factory=dict)
     #: When its plan was made → why an instance that came does not run
     arrived: dict[str, str] = field(default_factory=dict)
     exposed_s: Callable[[], Mapping[int, float]] = dict  #: instance → what would be lost if this member died now

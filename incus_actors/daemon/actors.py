@@ -132,7 +132,7 @@ def upper_actors(
         ChildSpec(DOWNLOADS_PATH, lambda: DownloadsActor(host, shared.remote_images)),
         ChildSpec(KEEPER_PATH, lambda: ImageKeeperActor(host, shared.remote_images)),
         ChildSpec(NETWORKS_PATH, lambda: NetworkActor(host, shared.networks, _warns_of_networks(shared, warnings))),
-        ChildSpec(ARRIVALS_PATH, lambda: ArrivalsActor(host, volumes.departure)),
+        ChildSpec(ARRIVALS_PATH, lambda: ArrivalsActor(host, volumes.departure, volumes.socket)),
         ChildSpec(COPIES_PATH, protected.actor),
         ChildSpec(LEASES_PATH, lambda: LeaseActor(host, protected.keeper)),  # before those who ask it
         ChildSpec(INSTANCES_PATH, lambda: InstancesSupervisor(host)),

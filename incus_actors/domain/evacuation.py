@@ -29,6 +29,7 @@ class Way(StrEnum):
     """What is done to one instance. A value is part of a message between members."""
 
     MOVE = "migrate"
+    LIVE = "live-migrate"  #: a move of a machine that runs on
     STOP = "stop"
     KILL = "force-stop"
     SAVE = "stateful-stop"  #: with what it has in its memory
@@ -91,7 +92,7 @@ def way_out(one: Evacuee, asked: str = "") -> Way:
 def _way(one: Evacuee, mode: str) -> Way:
     if mode in ("", "auto"):
         mode = "stop" if one.ties else "migrate"
-    if mode in ("migrate", "live-migrate"):  # a container's move is never live: it is the same one
+    if mode in ("migrate", "live-migrate"):  # how it moves: `way_of_move`
         if one.ties:
             raise MemberError(f"Failed to migrate instance {one.title}: {one.ties}")
         return Way.MOVE
@@ -105,6 +106,12 @@ def _way(one: Evacuee, mode: str) -> Way:
             reason = "Stateful stop is not supported for containers"
         raise MemberError(f"Failed to stateful stop instance {one.title}: {reason}")
     return Way.KILL if mode == "force-stop" else Way.STOP
+
+
+def way_of_move(one: Evacuee, asked: str = "") -> Way:
+    """Return how an instance goes to another member, in an evacuation or otherwise: live where that can be, unless "migrate" is wanted."""
+    able = one.running and one.stateful and one.instance_type == "virtual-machine"
+    return Way.LIVE if able and (asked or one.mode) != "migrate" else Way.MOVE
 
 
 def leaves(one: Evacuee, asked: str = "") -> bool:

@@ -8,6 +8,7 @@ another member; its errors are DriverError (ours) or a ClientError (theirs), wit
 from __future__ import annotations
 
 import asyncio
+import socket
 from collections.abc import Awaitable, Callable, Mapping, Sequence
 from contextlib import AbstractAsyncContextManager
 from enum import StrEnum
@@ -381,6 +382,40 @@ class KeepsMemory(InstanceDriver, Protocol):
 
     def remembered(self, spec: InstanceSpec) -> AbstractAsyncContextManager[None]:
         """Have it stand still for the length of the block, with what it has in its memory in its volume."""
+
+
+class Sockets(Struct, frozen=True):
+    """One end of each of the two connections of a live migration."""
+
+    disk: socket.socket
+    memory: socket.socket
+
+
+@runtime_checkable
+class MovesLive(InstanceDriver, Protocol):
+    """What an InstanceDriver may have besides. While an instance moves it is at both places; `delete` ends it where it doesn't belong. All raise
+    DriverError."""
+
+    def obstacle(self, spec: InstanceSpec) -> str:
+        """Return why a running instance can't move as it is, "" if it can."""
+
+    async def leave(self, spec: InstanceSpec) -> bytes:
+        """It is about to; return its shape, for `expect`. Raises BadRequestError while somebody reads its disk."""
+
+    async def send(self, spec: InstanceSpec, sockets: Sockets) -> None:
+        """Send its disk and its memory while it runs; it is paused at the end."""
+
+    async def stay(self, spec: InstanceSpec) -> None:
+        """Let it go on, if it was about to leave. Idempotent."""
+
+    def expect(self, spec: InstanceSpec, shape: bytes) -> AbstractAsyncContextManager[Sockets]:
+        """Make ready for one, and give where it is to be sent to. Raises BadRequestError if it can't run here."""
+
+    async def receive(self, spec: InstanceSpec) -> None:
+        """Return when all of it is here, paused."""
+
+    async def arrived(self, spec: InstanceSpec) -> None:
+        """Let it go on, if it has come that way. Idempotent."""
 
 
 # --- transfers -----------------------------------------------------------------------------------------------

@@ -19,6 +19,7 @@ from incus_actors.drivers.base import (
     InstanceDriver,
     InstanceSpec,
     KeepsMemory,
+    MovesLive,
     OnExit,
     RunState,
     RunStatus,
@@ -199,6 +200,11 @@ class InstanceDrivers:
             finally:
                 if driver.status(spec) is RunStatus.FROZEN:  # it may have ended
                     await driver.unfreeze(spec)
+
+    def live(self, instance_type: str) -> MovesLive | None:
+        """Return what moves instances of a type while they run, None if nothing does."""
+        driver = self._by_type.get(instance_type)
+        return driver if isinstance(driver, MovesLive) else None
 
     def _machine(self, spec: InstanceSpec) -> QemuDriver:
         driver = self.of(spec.type)

@@ -1,7 +1,7 @@
 """Storage volumes between members, over HTTPS with the member certificates (docs/design.md D9).
 
 Owns the private requests `GET /internal/storage-volumes/<id>/stream`, whose frames tell a whole stream from a broken one
-(drivers/storage/volume_frames.py), and `…/rsync`, a websocket. Used by the services of copies.
+(drivers/storage/volume_frames.py), `…/rsync`, a websocket, and `/internal/sockets/<name>`, one to the QEMU of a machine that moves. Used by the services of copies.
 """
 
 from __future__ import annotations
@@ -25,6 +25,7 @@ if TYPE_CHECKING:
 
 STREAM_PATH = "/internal/storage-volumes/{id}/stream"
 WIRE_PATH = "/internal/storage-volumes/{id}/rsync"
+SOCKET_PATH = "/internal/sockets/{name}"
 SILENCE_S = 60.0  #: a member that sends nothing for this long is given up
 _CHUNK_BYTES = 256 << 10
 
@@ -63,12 +64,19 @@ class MemberVolumes:
         except aiohttp.ClientError as error:  # it has died with the question
             raise MemberError(f"Lost the connection to member {member_id}: {error}") from error
 
-    @asynccontextmanager
-    async def wire(self, member_id: int, volume_id: int, snapshot: str) -> AsyncIterator[Wire]:
+    def wire(self, member_id: int, volume_id: int, snapshot: str) -> AbstractAsyncContextManager[Wire]:
         """See VolumeFetcher. Raises MemberError."""
-        url = self._forwarder.url(member_id, f"{WIRE_PATH.format(id=volume_id)}?{urlencode({'snapshot': snapshot})}")
+        return self._wire(member_id, f"{WIRE_PATH.format(id=volume_id)}?{urlencode({'snapshot': snapshot})}")
+
+    def socket(self, member_id: int, name: str) -> AbstractAsyncContextManager[Wire]:
+        """Open a socket that another member offers: an OpenSocket. Raises MemberError."""
+        return self._wire(member_id, SOCKET_PATH.format(name=name), ping_s=SILENCE_S)
+
+    @asynccontextmanager
+    async def _wire(self, member_id: int, path: str, *, ping_s: float | None = None) -> AsyncIterator[Wire]:
+        url, tls = self._forwarder.url(member_id, path), self._forwarder.tls()
         try:
-            ws = await self._forwarder.session().ws_connect(url, ssl=self._forwarder.tls(), max_msg_size=0)
+            ws = await self._forwarder.session().ws_connect(url, ssl=tls, max_msg_size=0, heartbeat=ping_s)
         except (aiohttp.ClientError, TimeoutError, OSError) as error:
             raise MemberUnreachableError(NOT_READY, remedy=repr(error)) from error
         async with ws:

@@ -1,11 +1,12 @@
 """The real daemon, which kills itself with SIGKILL right before (or right after) the N-th step of what it does.
 
 A step is an effect that outlives the process: a file or directory that is made, written, renamed or removed (outside
-the database's own directory), a program that is started, a request to a helper, a signal, a proposal. They are seen from
-outside of the product: by an audit hook of the interpreter and by wrapping four functions.
+the database's own directory), a program that is started, a request to a helper, a signal, a proposal, a command of a live migration. They are seen from
+outside of the product: by an audit hook of the interpreter and by wrapping some functions.
 
 $INCUS_ACTORS_ARMED names a file "N ID [PID]": while it exists, steps are counted from its appearance (and listed in a
 file of the same name with ".steps"), and the N-th is the end of this daemon, or of another one (PID); 0 only counts.
+A second line in it says how a step begins that is the end, too.
 Nothing has to be started anew for that: the file is looked for at each step.
 """
 
@@ -22,6 +23,8 @@ from typing import Any
 
 from incus_actors.consensus.runtime import ConsensusRuntime
 from incus_actors.drivers.child import Child, Conversation, Field
+from incus_actors.drivers.qemu.live import migrating
+from incus_actors.drivers.qemu.live.transfer import Transfer
 
 ARMED = "INCUS_ACTORS_ARMED"
 _WRITES = os.O_WRONLY | os.O_RDWR | os.O_CREAT
@@ -65,8 +68,9 @@ class Steps:
                 return
             self._count += 1
             os.write(self._listed, f"{what}\n".encode(errors="replace"))
-            number, _, *other = map(int, order.split())
-            if self._count == number:
+            numbers, _, named = order.partition("\n")
+            number, _, *other = map(int, numbers.split())
+            if self._count == number or (named and what.startswith(named)):
                 os.kill(other[0] if other else os.getpid(), signal.SIGKILL)
 
     def _read(self) -> str:
@@ -75,7 +79,7 @@ class Steps:
         except OSError:
             return ""
         try:
-            return os.read(file, 100).decode()
+            return os.read(file, 200).decode()
         finally:
             os.close(file)
 
@@ -149,12 +153,31 @@ def _wrap_programs() -> None:
     Child.__init__ = wrapped  # type: ignore[method-assign]
 
 
+def _wrap_machines() -> None:
+    ask, resume = Transfer._ask, migrating.resume
+
+    @functools.wraps(ask)
+    async def asking(self: Transfer, command: str, *arguments: Any) -> Any:
+        if not command.startswith("query-"):
+            STEPS.take(f"qemu: {command}")
+        return await ask(self, command, *arguments)
+
+    @functools.wraps(resume)
+    def resuming(domain: Any) -> None:
+        STEPS.take("qemu: resume")
+        resume(domain)
+
+    Transfer._ask = asking  # type: ignore[method-assign]
+    migrating.resume = resuming
+
+
 def install() -> None:
     """See steps from now on."""
     sys.addaudithook(STEPS.audit)
     _wrap_helpers_and_signals()
     _wrap_proposals()
     _wrap_programs()
+    _wrap_machines()
 
 
 STEPS = Steps(Path(os.environ[ARMED]), Path(os.environ["INCUS_DIR"]))

@@ -86,7 +86,7 @@ def difference(found: list[Things], expected: list[Things]) -> str:
 class Death:
     """At which step a daemon dies, and what comes then."""
 
-    step: int
+    step: int | str  #: its number, or how it begins
     at_once: bool = True  #: a new daemon starts before the command has ended, else after it
     gives_up: bool = False  #: then the opposite is done (a half-made thing is removed, a half-removed one made)
     again_at: int = 0  #: the new daemon dies at this step of its own
@@ -135,13 +135,14 @@ class Mortals:
         return self._armed(member).with_suffix(".armed.steps").read_text().splitlines()
 
     @contextmanager
-    def armed(self, member: LabMember, number: int, victim: LabMember | None = None) -> Iterator[None]:
-        """It dies at this step of its own (1, 2, …; 0: never, steps are only written down), or `victim` does."""
+    def armed(self, member: LabMember, step: int | str, victim: LabMember | None = None) -> Iterator[None]:
+        """It dies at this step of its own (1, 2, …; 0: never, steps are only written down; or its first words), or `victim` does."""
         armed = self._armed(member)
         armed.with_suffix(".armed.steps").write_text("")
         self._armings += 1
         other = "" if victim is None or victim.process is None else f" {victim.process.pid}"
-        armed.with_suffix(".next").write_text(f"{number} {self._armings}{other}\n")
+        number, named = (0, step) if isinstance(step, str) else (step, "")
+        armed.with_suffix(".next").write_text(f"{number} {self._armings}{other}\n{named}")
         armed.with_suffix(".next").rename(armed)
         try:
             yield

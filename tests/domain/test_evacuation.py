@@ -15,6 +15,7 @@ from incus_actors.domain.evacuation import (
     destinations,
     in_turn,
     tie,
+    way_of_move,
     way_out,
 )
 from incus_actors.domain.members import MemberState
@@ -203,3 +204,21 @@ def test_everyone_has_exactly_one_turn(wanted):
 def test_a_bridge_of_the_host_ties_nothing_that_goes_only_where_there_is_one():
     assert tie({"d": {"type": "nic", "nictype": "bridged", "parent": "br0"}}, bridges_there=True) == ""
     assert tie({"d": {"type": "nic", "nictype": "physical", "parent": "eth1"}}, bridges_there=True) != ""
+
+
+@pytest.mark.parametrize(
+    ("changes", "asked", "way"),
+    [
+        ({}, "", Way.LIVE),
+        ({"mode": "live-migrate"}, "", Way.LIVE),
+        ({"mode": "migrate"}, "live-migrate", Way.LIVE),
+        ({"mode": "migrate"}, "", Way.MOVE),
+        ({}, "migrate", Way.MOVE),
+        ({"stateful": False}, "live-migrate", Way.MOVE),
+        ({"running": False}, "", Way.MOVE),
+        ({"instance_type": "container"}, "", Way.MOVE),
+    ],
+)
+def test_who_moves_with_his_memory(changes, asked, way):
+    one = Evacuee(1, "v1", **{"stateful": True, "instance_type": "virtual-machine", **changes})
+    assert way_of_move(one, asked) is way

@@ -205,6 +205,19 @@ class Machine:
         """actors.instances.arrivals.OpenDeparture."""
         return self.fetch_volume(member_id, StreamRequest(0, tuple(forms), departure=departure))
 
+    @asynccontextmanager
+    async def connect(self, member_id: int, name: str) -> AsyncIterator[QueueWire]:
+        """actors.instances.live.OpenSocket."""
+        other = next(m for m in self.everybody if m.server.consensus.member_id == member_id)
+        ours, theirs = QueueWire.pair()
+        joined = spawn(other.volumes.sender.join(name, theirs), name="socket of another member")
+        joined.add_done_callback(lambda _done: theirs.hang_up())
+        try:
+            yield ours
+        finally:
+            ours.hang_up()
+            await asyncio.wait([joined])
+
     async def start(self) -> None:
         """Start the actors, as the daemon does."""
         actors = self.server.actors
@@ -213,7 +226,7 @@ class Machine:
             ChildSpec(STORAGE_PATH, lambda: StorageActor(self.host)),
             ChildSpec(IMAGES_PATH, lambda: ImagesActor(self.host, self.fetch)),
             ChildSpec(DOWNLOADS_PATH, lambda: DownloadsActor(self.host, self.remotes)),
-            ChildSpec(ARRIVALS_PATH, lambda: ArrivalsActor(self.host, self.fetch_departure)),
+            ChildSpec(ARRIVALS_PATH, lambda: ArrivalsActor(self.host, self.fetch_departure, self.connect)),
             ChildSpec(INSTANCES_PATH, lambda: InstancesSupervisor(self.host)),
             ChildSpec(PLANS_PATH, lambda: PlansActor(self.host, kinds)),
             ChildSpec(STATES_PATH, lambda: InstanceStatesActor(self.host)),

@@ -41,8 +41,8 @@ ORIGIN = "volatile.evacuate.origin"
 class Mover(Protocol):
     """Gives an instance of this member to another one."""
 
-    async def move(self, instance_id: int, target: int, origin: str) -> None:
-        """Return when it is there, and runs if it ran. `origin`: the member that it is to come back to, "" for none. Raises ApiError; it
+    async def move(self, instance_id: int, target: int, origin: str, *, live: bool) -> None:
+        """Return when it is there, and runs if it ran. `origin`: the member that it is to come back to, "" for none; `live`: with its memory, if it can. Raises ApiError; it
         is in exactly one place then: where its row says."""
 
 
@@ -123,7 +123,7 @@ class EvacuationActor(Actor):
                 await self._stop(record, wish.way)
             case Way.START:
                 await self._start(record)
-            case Way.MOVE:
+            case Way.MOVE | Way.LIVE:
                 await self._move(record, wish)
             case _:
                 raise BadRequestError(f'Invalid value "{wish.way}"')
@@ -148,4 +148,4 @@ class EvacuationActor(Actor):
             await (await self._ref(record)).ask(Start(), deadline_s=START_S)
 
     async def _move(self, record: InstanceRecord, wish: HandleInstance) -> None:
-        await self._mover.move(record.id, wish.target, wish.origin)
+        await self._mover.move(record.id, wish.target, wish.origin, live=wish.way == Way.LIVE)

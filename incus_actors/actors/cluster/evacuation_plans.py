@@ -28,6 +28,7 @@ from incus_actors.domain.evacuation import (
     host_bridges,
     in_turn,
     tie,
+    way_of_move,
     way_out,
 )
 from incus_actors.domain.instance_config import is_true, priority
@@ -254,13 +255,13 @@ class EvacuationPlans:
         return failures
 
     async def _move(self, work: Work, record: InstanceRecord, target: int, *, origin: str = "") -> None:
-        title = evacuee(self._host, record).title
-        way = f'to "{self._name(target)}"' if origin else f'from "{record.location}"'
+        one = evacuee(self._host, record)
+        title, way = one.title, f'to "{self._name(target)}"' if origin else f'from "{record.location}"'
         async with self._doors["to", target]:
             self._arriving[target] += 1
             try:
                 self._say(work, f"Migrating {title} {way}")
-                await self._ask(work, record, Way.MOVE, target, origin)
+                await self._ask(work, record, way_of_move(one, work.details.get("mode", "")), target, origin)
             finally:
                 self._arriving[target] -= 1
         await self._host.certain()

@@ -15,10 +15,11 @@ from typing import Final
 import msgspec
 
 from incus_actors.actors.host import STORAGE_PATH, Host, pool_spec
-from incus_actors.actors.instances import disks
+from incus_actors.actors.instances import disks, live
 from incus_actors.actors.instances.copies import without_volumes
 from incus_actors.actors.instances.departures import TELLS
 from incus_actors.actors.instances.kept_backups import TakeBackups, take_in
+from incus_actors.actors.instances.live import Live, OpenSocket
 from incus_actors.actors.plans.plans import Plans
 from incus_actors.actors.runtime.actor import Actor, Later
 from incus_actors.actors.runtime.messages import remote_message
@@ -53,7 +54,7 @@ OpenDeparture = Callable[[int, str, Sequence[str]], AbstractAsyncContextManager[
 @remote_message("instances.arrive")
 class Arrive(msgspec.Struct, frozen=True, array_like=True):
     """Take an instance's volume in. `claim`: of the plan that moves it; `departure`: the name of the stream; `backups`: of another one, with
-    those that are kept of it, "" if there are none.
+    those that are kept of it, "" if there are none; `live`: of a machine that comes with its memory.
 
     Answer, when all is there: [volume id, id of its plan, claim of its plan].
     """
@@ -66,6 +67,7 @@ class Arrive(msgspec.Struct, frozen=True, array_like=True):
     project: str
     name: str
     backups: str = ""
+    live: Live | None = None
 
 
 @remote_message("instances.expect")
@@ -94,13 +96,14 @@ class Landed(msgspec.Struct, frozen=True, array_like=True):
 
 
 class ArrivalsActor(Actor):
-    """Several at a time. `fetch` opens departures of other members."""
+    """Several at a time. `fetch` opens departures of other members, `connect` their sockets."""
 
     serves_many = True
 
-    def __init__(self, host: Host, fetch: OpenDeparture) -> None:
+    def __init__(self, host: Host, fetch: OpenDeparture, connect: OpenSocket) -> None:
         self._host = host
         self._fetch = fetch
+        self._connect = connect
         self._changed = asyncio.Event()
         self._unsubscribe: Callable[[], None] | None = None
 
@@ -183,6 +186,8 @@ class ArrivalsActor(Actor):
                 parts = self._parts(stream, message, volume)
                 taking = ReceiveVolume(volume, head.form, parts, moves=True)
                 await self.context.system.ref(STORAGE_PATH).ask(taking, deadline_s=WORK_S)
+            if message.live is not None:
+                await live.take_in(host, self.context.system, record, message.live, self._connect)
             row = plan_queries.by_claim(host.database(), plan.new.claim)
             if row is None:
                 raise ConflictError("The instance was removed meanwhile")

@@ -9,6 +9,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import logging
+import os
 from collections.abc import AsyncGenerator, Awaitable, Callable, Sequence
 from pathlib import Path
 from typing import Final
@@ -19,7 +20,8 @@ from incus_actors.actors.host import STORAGE_PATH, Host
 from incus_actors.actors.runtime.system import ActorSystem
 from incus_actors.actors.storage.messages import CreateSnapshot, DeleteSnapshot
 from incus_actors.drivers.base import DriverError
-from incus_actors.drivers.storage.base import CHANGES, RAW, ROUND, TAR, choose_form
+from incus_actors.drivers.storage.base import CHANGES, DISK_FILE, RAW, ROUND, TAR, choose_form
+from incus_actors.drivers.storage.path_storage import tar_of
 from incus_actors.drivers.storage.specs import VolumeSpec
 from incus_actors.drivers.storage.tar_changes import changes_of
 from incus_actors.drivers.storage.volume_frames import Head, pack
@@ -39,7 +41,7 @@ SILENT_S: Final = 600.0  #: root of an instance can hold a directory, and so who
 
 class Departure(Struct):
     """`snapshots` go along, the oldest first. `stop` lets the instance end; None: it doesn't run. `work`: a directory for notes.
-    `sent` is told the size of each piece."""
+    `sent` is told the size of each piece. `mirrored`: the disk of a running machine follows in another way, and may be left empty."""
 
     host: Host
     system: ActorSystem
@@ -48,6 +50,7 @@ class Departure(Struct):
     stop: Callable[[], Awaitable[None]] | None
     work: Path
     sent: Callable[[int], None]
+    mirrored: bool = False
     _form: str = ""
     _before: str = ""  #: the moment that was sent last
     _tells: bool = False  #: whether the receiver does
@@ -61,7 +64,8 @@ class Departure(Struct):
     async def stream(self, forms: Sequence[str]) -> AsyncGenerator[bytes, None]:
         """Yield everything in the best of `forms`. Raises BadRequestError, DriverError."""
         driver = self.host.storage[self.volume.pool.driver]
-        self._form = choose_form("filesystem", driver.stream_formats, forms)
+        ours = (TAR,) if self.mirrored and not self.snapshots else driver.stream_formats
+        self._form = choose_form("filesystem", ours, forms)
         passes: list[str] = []
         if self.stop is not None and (self._moments or CHANGES in forms):
             self._tells = TELLS in forms
@@ -133,12 +137,18 @@ class Departure(Struct):
                     yield chunk
             return
         self.work.mkdir(mode=0o700, parents=True, exist_ok=True)
-        async with (
-            driver.readable(self.volume, "") as path,
-            contextlib.aclosing(changes_of(path, self.work, still=not item)) as chunks,
-        ):
-            while (piece := await self._next_of(chunks)) is not None:
-                yield piece
+        async with driver.readable(self.volume, "") as path:
+            files = self._without_disk(path) if self.mirrored else changes_of(path, self.work, still=not item)
+            async with contextlib.aclosing(files) as chunks:
+                while (piece := await self._next_of(chunks)) is not None:
+                    yield piece
+
+    def _without_disk(self, path: Path) -> AsyncGenerator[bytes, None]:
+        """Return a tar of a machine's volume with an empty disk of the same size. Raises OSError."""
+        empty = self.work / DISK_FILE
+        empty.touch(mode=0o600)
+        os.truncate(empty, (path / DISK_FILE).stat().st_size)
+        return tar_of(path, without=(DISK_FILE,), besides=empty)
 
     async def _next_of(self, chunks: AsyncGenerator[bytes, None]) -> bytes | None:
         """Return the next piece, None at the end. Raises DriverError if none comes: few instances leave a member at a time, and all others

@@ -11,11 +11,13 @@ import asyncio
 import logging
 import time
 from collections.abc import Awaitable, Callable
-from typing import Final
+from typing import Any, Final
 
 from msgspec import Struct
+from msgspec.structs import replace
 
 from incus_actors.actors.host import Host
+from incus_actors.actors.instances import live
 from incus_actors.actors.instances.arrivals import ARRIVALS_PATH, SEND, Arrive, Expect
 from incus_actors.actors.instances.departures import Departure, forget_moments
 from incus_actors.actors.instances.host_stop import timeout_of
@@ -59,12 +61,13 @@ async def _nothing(_change: InstanceChange) -> Transaction:
 class MoveOptions(Struct, frozen=True):
     """What only the one who begins a move can give. `sent`: told the size of each piece. `change`: what the instance becomes
     with its new place; None: what it is. `instance_only`: without its snapshots. `besides`: what must be in the transaction of such a
-    change, by the state of that moment."""
+    change, by the state of that moment. `live`: a machine goes with its memory, and runs on."""
 
     sent: Callable[[int], None]
     change: InstanceChange | None = None
     instance_only: bool = False
     besides: Callable[[InstanceChange], Awaitable[Transaction]] = _nothing
+    live: bool = False
 
 
 class Stopwatch:
@@ -110,7 +113,7 @@ class MovePlans:
             raise BadRequestError("The instance is there already")
         old_volume_id = self._volume_id(record)
         backups = None if to == host.member_id() else leaving(host, old_volume_id, options.sent)
-        if self._stays_itself(record, volume, options, work):
+        if not options.live and self._stays_itself(record, volume, options, work):
             if self._shared(volume, to):
                 going(host.database(), record.id, to)  # raises while the instance still runs
                 await self._backups_first(backups, old_volume_id, to)
@@ -129,7 +132,7 @@ class MovePlans:
         with offered(host, departure) as secret, offered(host, backups) as kept:
             wish = Arrive(record.id, host.member_id(), work.plan.claim, secret, work.details[POOL], project, name, kept)
             try:
-                volume_id, plan_id, claim = await self._system.ref(ARRIVALS_PATH, to).ask(wish, deadline_s=WORK_S)
+                volume_id, plan_id, claim = await self._bring(record, to, wish, options)
             finally:
                 departure.end()
         if stopped.began:
@@ -153,6 +156,14 @@ class MovePlans:
         )
         return switch if change is None else joined(switch, await options.besides(change))
 
+    async def _bring(self, record: InstanceRecord, to: int, wish: Arrive, options: MoveOptions) -> Any:
+        """Return the answer of the new place, when that has everything. Raises ApiError."""
+
+        async def arrive(running: live.Live | None = None) -> Any:
+            return await self._system.ref(ARRIVALS_PATH, to).ask(replace(wish, live=running), deadline_s=WORK_S)
+
+        return await (live.hand_over(self._host, record, arrive, options.sent) if options.live else arrive())
+
     def _departure(
         self, record: InstanceRecord, volume: VolumeSpec, options: MoveOptions, stopped: Stopwatch
     ) -> Departure:
@@ -163,9 +174,10 @@ class MovePlans:
             system=self._system,
             volume=volume,
             snapshots=[] if options.instance_only else [row.name for row in snapshots],
-            stop=(lambda: stopped.around(self._stop(record))) if self._runs(record) else None,
+            stop=(lambda: stopped.around(self._stop(record))) if self._runs(record) and not options.live else None,
             work=self._host.status_spec(record).instance_dir / "moving",
             sent=options.sent,
+            mirrored=options.live,
         )
 
     def _stays_itself(self, record: InstanceRecord, volume: VolumeSpec, options: MoveOptions, work: Work) -> bool:
@@ -245,6 +257,7 @@ class MovePlans:
 
     async def _stay(self, work: Work) -> None:
         """Nothing has become of it: the instance goes on here if it ran."""
+        await live.stay(self._host, self._host.record(work.subject_id))
         await resume_instance(self._system, work.subject_id)
         await forget_moments(self._host, self._system, self._host.volume_of(self._host.record(work.subject_id)))
 
@@ -253,6 +266,7 @@ class MovePlans:
     async def _run(self, work: Work) -> None:
         """Start it if it ran. A start that fails is told, and leaves a stopped instance: nothing is unfinished."""
         began = time.monotonic()
+        await live.arrived(self._host, work.subject_id)
         work.result = error = await self._beginnings.begin(work.subject_id)
         _log.info("instance %d has come; its start took %.0f ms", work.subject_id, (time.monotonic() - began) * 1e3)
         if error is not None:

@@ -100,10 +100,12 @@ class VolumePlans:
 
     async def _remove(self, work: Work) -> None:
         row, volume = self._volume(work)
+        if row.type in ("container", "virtual-machine"):  # of an instance that has moved away, or was about to come
+            await self._host.forget_moved(
+                row.project, row.name, row.type
+            )  # first: a paused QEMU may have its disk open
         await self._ask(DeleteVolume(volume))
         await backup_files.forget_all(self._host.directory, row.id)
-        if row.type in ("container", "virtual-machine"):  # of an instance that has moved away, or was about to come
-            await self._host.forget_moved(row.project, row.name, row.type)
 
     async def _forget(self, work: Work) -> Transaction:
         return transactions.delete(work.subject_id, self._host.member_id())

@@ -178,6 +178,20 @@ def moves(rounds: int, real: bool, json_file: Path | None) -> None:
 
 
 @bench.command()
+@click.option(
+    "--rounds", default=5, show_default=True, help="How often a machine is started, and moved there and back."
+)
+@click.option("--json", "json_file", type=click.Path(path_type=Path), default=None, help="Result file.")
+def machines(rounds: int, json_file: Path | None) -> None:
+    """Virtual machines, with KVM where that works: starts, commands, memory, live migration."""
+    if os.geteuid() != 0:
+        raise click.ClickException("the benchmark makes network namespaces: run it as root")
+    from incus_actors.testing.lab.benchmarks.machines import MachinesBench
+
+    _report("machines", MachinesBench(rounds=rounds, say=_say).run(), "it can't emulate", json_file)
+
+
+@bench.command()
 @click.option("--rounds", default=3, show_default=True, help="How often each thing is done.")
 @click.option("--real/--no-real", default=True, help="Measure real Incus too, where it is installed.")
 @click.option("--json", "json_file", type=click.Path(path_type=Path), default=None, help="Result file.")

@@ -5,7 +5,7 @@ memory; each connection to `agent.sock` becomes one to the agent's port inside. 
 daemon. The machine is a stranger: whatever it writes into its queues costs at most its own agent, and memory has an end.
 """
 
-# ruff: noqa: PTH108, PTH118
+# ruff: noqa: PTH108, PTH118, PTH123
 # plain os calls: no pathlib, helpers must start fast and stay small
 
 import contextlib
@@ -365,6 +365,8 @@ def main() -> None:
     device = Device(cid, agent_port, selector)
     ended = []
     with listen(os.path.join(directory, "device.sock")) as qemu, listen(os.path.join(directory, "agent.sock")) as agent:
+        with open(os.path.join(directory, "vsock.pid"), "w", encoding="ascii") as file:
+            file.write(str(os.getpid()))
         os.close(told)
         qemu.settimeout(FIRST_S)
         try:

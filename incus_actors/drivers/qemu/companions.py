@@ -21,6 +21,7 @@ from incus_actors.model.config_values import is_true
 
 #: Debian 12 has it beside QEMU, later ones in a package of its own.
 VIRTIOFSD: Final = ("/usr/lib/qemu/virtiofsd", "/usr/libexec/virtiofsd")
+FIRST_S: Final = 60.0  #: QEMU connects right after its start, or never
 TPM_DIRECTORY: Final = "tpm"  #: in the volume, so that snapshots and copies have it
 
 
@@ -51,6 +52,7 @@ def _listening(place: Path, argv: list[str]) -> Child:
     with socket.socket(socket.AF_UNIX) as link:
         link.bind(str(place))
         link.listen(1)
+        argv = helper_argv("called_helper", str(FIRST_S), "{FD}", *argv)
         return Child([word.replace("{FD}", str(link.fileno())) for word in argv], pass_fds=(link.fileno(),))
 
 

@@ -7,6 +7,7 @@ drivers/qemu/hotplug.py.
 from __future__ import annotations
 
 import hashlib
+import json
 import re
 from collections.abc import Collection, Iterator, Mapping
 from pathlib import Path
@@ -25,6 +26,8 @@ if TYPE_CHECKING:
 
 BUSES: Final = {"": "scsi", "auto": "scsi", "virtio-scsi": "scsi", "virtio-blk": "virtio", "usb": "usb"}
 CACHES: Final = {"": "writeback", "none": "none", "writeback": "writeback", "unsafe": "unsafe"}
+ROOT_NODE: Final = "root"  #: what QEMU calls the disk of a machine
+_ROOT_ALIAS: Final = "ua-root"  #: and libvirt its device
 
 
 def boot_order(devices: Mapping[str, Mapping[str, str]], name: str) -> int:
@@ -59,6 +62,26 @@ def disks(spec: InstanceSpec, agent_drive: Path) -> Iterator[Element]:
         yield _drive(cloud_drive(spec), letters["sd"] + 1, "incus_cloud-init")
 
 
+def kept_open(node: str, file: Path, cache: str = "") -> list[str]:
+    """Return the arguments by which QEMU opens a file for writing, once and for all.
+
+    What libvirt has it open is opened anew whenever writing begins or ends, and a live migration is both. By then QEMU is a user who may open nothing.
+    """
+    how = {"discard": "unmap", "cache": {"direct": cache == "none", "no-flush": cache == "unsafe"}}
+    below = {"driver": "file", "filename": str(file), "auto-read-only": False, **how}
+    return ["-blockdev", json.dumps({"driver": "raw", "node-name": node, "file": below, **how})]
+
+
+def root_kept_open(spec: InstanceSpec) -> tuple[list[str], list[Element]]:
+    """Return such arguments for the disk of a machine, and what tells libvirt to have its device use that one; nothing if it has no disk."""
+    root = next((device for device in spec.devices.values() if _is_root(device)), None)
+    if root is None:
+        return [], []
+    drive = tag("qemu:property", name="drive", type="string", value=ROOT_NODE)
+    override = tag("qemu:override", tag("qemu:device", tag("qemu:frontend", drive), alias=_ROOT_ALIAS))
+    return kept_open(ROOT_NODE, spec.volume_dir / DISK_FILE, root.get("io.cache", "")), [override]
+
+
 def directories(spec: InstanceSpec) -> dict[str, Mapping[str, str]]:
     """Return the disks of a machine that are directories of the host, by their names: they have a place inside."""
     return {name: device for name, device in sorted(spec.devices.items()) if is_directory(device)}
@@ -67,6 +90,15 @@ def directories(spec: InstanceSpec) -> dict[str, Mapping[str, str]]:
 def is_directory(device: Mapping[str, str]) -> bool:
     """Return whether a device is a directory of the host."""
     return device.get("type") == "disk" and device.get("path", "/") != "/"
+
+
+def _is_iso(device: Mapping[str, str]) -> bool:
+    return device.get("content") == "iso" or Path(device.get("source", "")).suffix == ".iso"
+
+
+def is_read_only(device: Mapping[str, str]) -> bool:
+    """Return whether a machine can't write to a disk."""
+    return _is_iso(device) or is_true(device.get("readonly"))
 
 
 def needs_cloud_drive(spec: InstanceSpec) -> bool:
@@ -120,7 +152,7 @@ def _check_source(name: str, device: Mapping[str, str]) -> None:
 
 def _disk(name: str, device: Mapping[str, str], source: Path, order: int, letters: dict[str, int]) -> Element:
     bus = BUSES[device.get("io.bus", "")]
-    iso = device.get("content") == "iso" or source.suffix == ".iso"
+    iso = _is_iso(device)
     prefix = "vd" if bus == "virtio" and not iso else "sd"
     letters[prefix] += 1
     block = str(source).startswith("/dev/")
@@ -132,9 +164,10 @@ def _disk(name: str, device: Mapping[str, str], source: Path, order: int, letter
         tag("source", dev=source) if block else tag("source", file=source),
         tag("target", dev=_letter(prefix, letters[prefix] - 1), bus="scsi" if iso and bus == "virtio" else bus),
         *([tag("iotune", *limits)] if limits else []),
-        *([tag("readonly")] if iso or is_true(device.get("readonly")) else []),
+        *([tag("readonly")] if is_read_only(device) else []),
         *([tag("boot", order=order)] if order else []),
         tag("serial", text=serial(name)),
+        *([tag("alias", name=_ROOT_ALIAS)] if _is_root(device) else []),
         type="block" if block else "file",
         device="cdrom" if iso else "disk",
     )

@@ -19,7 +19,16 @@ from msgspec import Struct, field
 from incus_actors.domain.instances import OF_MACHINES
 from incus_actors.drivers.base import Config, DriverError, InstanceSpec
 from incus_actors.drivers.limits import cpus_of_nodes, parse_cpus, parse_memory_bytes
-from incus_actors.drivers.qemu.disks import BUSES, CACHES, boot_order, directories, disks, serial
+from incus_actors.drivers.qemu.disks import (
+    BUSES,
+    CACHES,
+    boot_order,
+    directories,
+    disks,
+    kept_open,
+    root_kept_open,
+    serial,
+)
 from incus_actors.drivers.qemu.layout import Layout, settle
 from incus_actors.drivers.qemu.tree import tag, written
 from incus_actors.errors import BadRequestError
@@ -35,6 +44,7 @@ MEMORY_DEFAULT: Final = "1GiB"
 #: What no user gives shares port 1. The last port is the virtual socket's.
 SCSI_PORT, USB_PORT, SHARE_PORT, NIC_PORT = 2, 3, 4, 5
 SHARES_MAX: Final = 8  #: functions of one port
+PLUGGED_MAX: Final = 64  #: processors of a machine that can be given more while it runs
 SPARE_PORTS: Final = 8  #: for what is plugged in while a machine runs
 _LIBVIRT = "only libvirt talks to QEMU; raw.qemu adds arguments"
 #: Keys that would have to be ignored, with the reason that is told; booleans only where they are true.
@@ -81,6 +91,7 @@ class Surroundings(Struct, frozen=True):
     nodes: Mapping[int, tuple[int, ...]] = field(default_factory=dict)  #: NUMA node → its cpus
     nics: Mapping[str, Mapping[str, str]] = field(default_factory=dict)  #: as drivers.lxc.nics.nics_of gives them
     layout: Layout | None = None  #: of a machine that goes on with what it had in its memory
+    incoming: bool = False  #: that comes from another member
 
 
 def variables_file(spec: InstanceSpec) -> Path:
@@ -178,7 +189,7 @@ def definition(spec: InstanceSpec, place: Surroundings) -> str:
         tag("memory", text=str(memory_mib(spec.config, place.memory_bytes)), unit="MiB"),
         # The virtual socket's queues are in the machine's memory, which its process shares.
         tag("memoryBacking", tag("source", type="memfd"), tag("access", mode="shared")),
-        tag("vcpu", text=str(count), **near),
+        *_sockets(count, count if pinned else _processors_max(count, place), near),
         *([tag("cputune", *pins)] if pins else []),
         *([tag("sysinfo", tag("oemStrings", *entries), type="smbios")] if entries else []),
         tag("os", *_boot(spec, place, smbios=bool(entries))),
@@ -194,6 +205,20 @@ def definition(spec: InstanceSpec, place: Surroundings) -> str:
     if place.layout is not None:
         settle(root, place.layout)
     return written(root)
+
+
+def _processors_max(count: int, place: Surroundings) -> int:
+    """Return for how many processors a machine has room: as many as the host has, or as it had room for before."""
+    room = place.cpus if place.layout is None else place.layout.processors_max
+    return max(count, min(room, PLUGGED_MAX))
+
+
+def _sockets(count: int, most: int, near: Mapping[str, str]) -> Iterator[Element]:
+    """Yield what says that `count` processors are there; all but the first can come and go while the machine runs."""
+    yield tag("vcpu", text=str(most), current=count, **near)
+    if 1 < most <= PLUGGED_MAX:
+        states = (("yes" if number < count else "no", "yes" if number else "no") for number in range(most))
+        yield tag("vcpus", *(tag("vcpu", id=n, enabled=on, hotpluggable=free) for n, (on, free) in enumerate(states)))
 
 
 def _uuid(spec: InstanceSpec) -> str:
@@ -221,7 +246,7 @@ def _processor_model(place: Surroundings) -> Element:
 
 
 def _arguments(spec: InstanceSpec, place: Surroundings) -> list[Element]:
-    """Return what libvirt has no words for: whom QEMU becomes once it has opened everything, the virtual socket of a kernel without
+    """Return what libvirt has no words for: files that stay open, whom QEMU becomes once it has opened everything, the virtual socket of a kernel without
     one, and what an administrator adds.
 
     The device is JSON: libvirt's own are made of that, and what isn't would come before the port that it belongs in.
@@ -230,13 +255,30 @@ def _arguments(spec: InstanceSpec, place: Surroundings) -> list[Element]:
     # QEMU 10 knows `-runas` no longer; 9.1 was the first to know the other one
     is_new = int(place.version.partition(".")[0] or 0) >= 10
     become = ["-run-with", f"user={user}"] if is_new else ["-runas", user]
-    words = [*become, "-sandbox", _FILTER, *_given_arguments(spec.config)]
+    files, override = root_kept_open(spec)
+    if place.firmware is not None:
+        files += [*kept_open("variables", variables_file(spec)), "-machine", "pflash1=variables"]
+    memory = [] if place.accelerated else _uneven_memory(memory_mib(spec.config, place.memory_bytes), place.firmware)
+    incoming = ["-incoming", "defer"] if place.incoming else []
+    words = [*files, *memory, *incoming, *become, "-sandbox", _FILTER, *_given_arguments(spec.config)]
     if not place.kernel_vsock:
         device = json.dumps(vsock_device(_last_port(spec, place)))
         # No such device travels with a machine's memory: it is plugged in when that is there
         given = [] if place.layout is not None else ["-device", device]
         words = ["-chardev", f"socket,id=vsock,path={place.run}/device.sock", *given, *words]
-    return [tag("qemu:commandline", *(tag("qemu:arg", value=word) for word in words))]
+    return [tag("qemu:commandline", *(tag("qemu:arg", value=word) for word in words)), *override]
+
+
+def _uneven_memory(mib: int, firmware: Firmware | None) -> list[str]:
+    """Return the arguments that give an emulated machine 8 KiB more than libvirt would.
+
+    While it is migrated QEMU 7.2 misses some writes of emulated processors if the memory is a multiple of 256 KiB, and the guest panics on the other
+    side. Other sizes are looked at page by page, and rightly. Secure boot needs an even end of what is below 4 GiB: there the rest lies above.
+    """
+    kib = (mib << 10) + 8
+    memory = {"qom-type": "memory-backend-memfd", "id": "uneven.ram", "size": kib << 10, "share": True}
+    below = f",max-ram-below-4g={min(mib, 4096)}M" if firmware is not None and firmware.secure else ""
+    return ["-m", f"size={kib}k", "-object", json.dumps(memory), "-machine", f"memory-backend=uneven.ram{below}"]
 
 
 def vsock_device(port: int) -> dict[str, str]:

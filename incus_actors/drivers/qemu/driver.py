@@ -13,11 +13,10 @@ import functools
 import hashlib
 import logging
 import shutil
-from collections.abc import Sequence
+from collections.abc import AsyncIterator, Awaitable, Callable, Sequence
 from pathlib import Path
 from typing import TYPE_CHECKING, Final
 
-from incus_actors.drivers import processes
 from incus_actors.drivers.base import (
     STOP_TIMEOUT_DEFAULT_S,
     STOPPED,
@@ -43,11 +42,12 @@ from incus_actors.drivers.networks.network_helper import NetworkHelper
 from incus_actors.drivers.qemu import companions, drive, hotplug, vsock
 from incus_actors.drivers.qemu.console import Consoles
 from incus_actors.drivers.qemu.display import Display, connect, picture
-from incus_actors.drivers.qemu.domain import definition, validate
+from incus_actors.drivers.qemu.domain import Surroundings, definition, processors, validate
 from incus_actors.drivers.qemu.files import MachineFiles
-from incus_actors.drivers.qemu.holding import FROZEN, Holding, SavedMemory, saved_memory
+from incus_actors.drivers.qemu.holding import FROZEN, saved_memory
 from incus_actors.drivers.qemu.host import MachineHost
 from incus_actors.drivers.qemu.hypervisor import Hypervisor
+from incus_actors.drivers.qemu.live.migrating import Migrating
 from incus_actors.drivers.qemu.logs import LogKeeper
 from incus_actors.drivers.qemu.running import RunningMachine, process_of
 from incus_actors.drivers.qemu.state import state_of
@@ -67,7 +67,7 @@ KILL_S: Final = 30.0
 ACPI: Final = 1  #: libvirt.VIR_DOMAIN_SHUTDOWN_ACPI_POWER_BTN
 
 
-class QemuDriver(Holding, ExitWatches[RunningMachine]):
+class QemuDriver(Migrating, ExitWatches[RunningMachine]):
     """The InstanceDriver of virtual machines. `directory` is the daemon's own (`$INCUS_DIR`)."""
 
     def __init__(self, directory: Path, helper: NetworkHelper | None = None) -> None:
@@ -105,6 +105,13 @@ class QemuDriver(Holding, ExitWatches[RunningMachine]):
 
     async def start(self, spec: InstanceSpec) -> RunState:
         """Start, return once QEMU runs. Raises InstanceBusyError, BadRequestError, DriverError."""
+        async with self._starting_one(spec), saved_memory(spec) as saved:
+            place = self.host.around(spec, self._run(spec), None if saved is None else saved.layout)
+            running = await self._begin(spec, place, lambda xml: self._create(spec, xml, saved))
+        return await self.state(running.spec)
+
+    @contextlib.asynccontextmanager
+    async def _starting_one(self, spec: InstanceSpec) -> AsyncIterator[None]:
         if self._find(spec) is not None:
             raise InstanceBusyError("The instance is already running")
         before = self._running.get(spec.instance_dir)
@@ -114,27 +121,22 @@ class QemuDriver(Holding, ExitWatches[RunningMachine]):
             raise DriverError(f'Failed to start instance "{spec.name}": {refusal}')
         self._starting += 1
         try:
-            running = await self._start(spec)
+            await self.prepare(spec)
+            await self.host.find_version()
+            self.info = self.host.info
+            shutil.rmtree(self._run(spec), ignore_errors=True)
+            self._run(spec).mkdir(mode=0o700, parents=True)
+            yield
         finally:
             self._starting -= 1
             if not self._running and not self._starting:
                 await self._hypervisor.rest()
-        return await self.state(running.spec)
 
-    async def _start(self, spec: InstanceSpec) -> RunningMachine:
-        await self.prepare(spec)
-        await self.host.find_version()
-        self.info = self.host.info
-        run = self._run(spec)
-        shutil.rmtree(run, ignore_errors=True)
-        run.mkdir(mode=0o700, parents=True)
-        async with saved_memory(spec) as saved:
-            return await self._begin(spec, run, saved)
-
-    async def _begin(self, spec: InstanceSpec, run: Path, saved: SavedMemory | None) -> RunningMachine:
-        place = self.host.around(spec, run, None if saved is None else saved.layout)
+    async def _begin(
+        self, spec: InstanceSpec, place: Surroundings, create: Callable[[str], Awaitable[object]]
+    ) -> RunningMachine:
         xml = definition(spec, place)
-        if saved is None:
+        if place.layout is None:
             await asyncio.to_thread(renew, spec, place.firmware)
         _, skipped = await drive.build(spec)
         for line in skipped:
@@ -144,9 +146,9 @@ class QemuDriver(Holding, ExitWatches[RunningMachine]):
         try:
             await nics.prepare(self._helper, spec)
             await self._hypervisor.sees(spec.volume_dir)
-            beside = await companions.begin(spec, run, kernel_vsock=place.kernel_vsock)
-            await self._create(spec, xml, saved)
-            await hotplug.begun(spec)
+            beside = await companions.begin(spec, place.run, kernel_vsock=place.kernel_vsock)
+            await hotplug.begun(spec)  # first: libvirtd finishes the start also when this daemon dies
+            await create(xml)
             running = self._find(spec)
             if running is None:
                 raise DriverError("it ended right after its start")
@@ -157,10 +159,11 @@ class QemuDriver(Holding, ExitWatches[RunningMachine]):
                 raise DriverError(f'Failed to start instance "{spec.name}": {error}') from error
             raise
         applied(spec)
+        self._keep_socket(running)
         return running
 
     async def _undo(self, spec: InstanceSpec) -> None:
-        """A start has failed, perhaps after QEMU had begun."""
+        """End a QEMU that is not wanted, if there is one: its start has failed, or its machine is elsewhere."""
         running = self._find(spec)
         if running is None:
             await self._clean(spec)
@@ -249,7 +252,7 @@ class QemuDriver(Holding, ExitWatches[RunningMachine]):
             await self._hypervisor.rest()
 
     async def apply_limits(self, spec: InstanceSpec) -> None:
-        """Make a changed `limits.memory` true for a running machine. Raises BadRequestError for what needs a start."""
+        """Make a changed `limits.memory` or `limits.cpu` true for a running machine. Raises BadRequestError for what needs a start."""
         running = self._find(spec)
         if running is not None:
             await hotplug.resize(self._hypervisor, spec)
@@ -280,7 +283,7 @@ class QemuDriver(Holding, ExitWatches[RunningMachine]):
     async def measure(self, spec: InstanceSpec) -> Measured | None:
         """Return what its state tells; None if it doesn't run."""
         state = await self.state(spec)
-        return None if state is STOPPED else of_state(state, len(processes.online_cpus()), None)
+        return None if state is STOPPED else of_state(state, processors(spec.config, 1 << 10)[0], None)
 
     def _up(self, spec: InstanceSpec) -> RunningMachine:
         running = self._find(spec)
@@ -332,6 +335,8 @@ class QemuDriver(Holding, ExitWatches[RunningMachine]):
         for spec in specs:
             if spec not in alive:
                 await self._clean(spec)
+        for running in filter(None, map(self._find, alive)):
+            self._keep_socket(running)
         if alive:
             spawn(self._follow(alive), name="follow virtual machines")
         return alive
@@ -355,7 +360,9 @@ class QemuDriver(Holding, ExitWatches[RunningMachine]):
         rename_directories(spec, new)
 
     async def delete(self, spec: InstanceSpec) -> None:
-        """Remove all that the driver keeps for a stopped instance. Idempotent."""
+        """Remove all that the driver keeps for a stopped instance, or for one that runs on another member now. Idempotent."""
+        if self._is_double(spec):
+            await self._undo(spec)
         if self._find(spec) is not None:
             raise InstanceBusyError("The instance is running")
         await self._clean(spec)

@@ -22,10 +22,13 @@ from incus_actors.drivers.qemu.hypervisor import Hypervisor
 from incus_actors.drivers.qemu.layout import Layout
 from incus_actors.drivers.qemu.running import RunningMachine
 from incus_actors.errors import BadRequestError
+from incus_actors.tasks import spawn
 
 FROZEN: Final = "frozen"
 HELD: Final = "held"  #: for a moment; says in which volume the memory of this moment is, if it is kept
-_PAUSED: Final = 1  #: VIR_DOMAIN_START_PAUSED
+LEAVING: Final = "leaving"  #: for another member, which may have all of it already
+ARRIVING: Final = "arriving"  #: from another member, which may still keep it
+PAUSED: Final = 1  #: VIR_DOMAIN_START_PAUSED
 _STATE_PAUSED: Final = 3  #: VIR_DOMAIN_PAUSED
 
 
@@ -59,11 +62,12 @@ class Holding(ABC):
         await self._hypervisor.with_domain(spec.disk_name, lambda domain: domain.resume())
         (self._run(spec) / FROZEN).unlink(missing_ok=True)
         running.frozen = False
+        running.socket_wanted.set()
 
     @contextlib.asynccontextmanager
     async def still(self, spec: InstanceSpec) -> AsyncIterator[None]:
         """Have a running machine stand still for a moment; the next daemon lets it go on if this one dies meanwhile."""
-        running = self._require(spec)
+        running = self._to_hold(spec)
         running.holders += 1  # there may be two copies of it at a time
         try:
             async with running.turn:
@@ -77,7 +81,7 @@ class Holding(ABC):
     @contextlib.asynccontextmanager
     async def remembered(self, spec: InstanceSpec) -> AsyncIterator[None]:
         """Have it stand still with its memory in its volume. It goes on at the end of the block, unless it was ended there. Raises DriverError."""
-        running = self._require(spec)
+        running = self._to_hold(spec)
         if running.frozen:
             raise BadRequestError("Instance is frozen")
         running.holders += 1
@@ -92,13 +96,35 @@ class Holding(ABC):
             running.holders -= 1
             await self._go_on(running)
 
+    def _to_hold(self, spec: InstanceSpec) -> RunningMachine:
+        """Raises BadRequestError for one of two QEMUs: whoever holds a machine lets it go on afterwards."""
+        running = self._require(spec)
+        if self._is_double(spec):
+            raise BadRequestError('Instance is busy running a "migrate" operation')
+        return running
+
+    def _is_double(self, spec: InstanceSpec) -> bool:
+        """Return whether another member may have a QEMU of this machine, too."""
+        return any((self._run(spec) / mark).exists() for mark in (LEAVING, ARRIVING))
+
+    def _keep_socket(self, running: RunningMachine) -> None:
+        """From now on a machine has its virtual socket whenever it runs by itself."""
+        spec = running.spec
+
+        def is_busy() -> bool:
+            return running.frozen or (self._run(spec) / HELD).exists() or self._is_double(spec)
+
+        if running.keeper is None and not vsock.number_of(self._hypervisor.run, spec.disk_name):
+            keeping = vsock.keep(self._hypervisor, running, self._run(spec), is_busy)
+            running.keeper = spawn(keeping, name=f"virtual socket of {spec.name}")
+
     async def _create(self, spec: InstanceSpec, xml: str, saved: SavedMemory | None) -> None:
         """Start QEMU; what it is to have in its memory is there when this returns. Raises DriverError."""
         if saved is None:
             await self._hypervisor.call(lambda libvirt: libvirt.createXML(xml, 0))
             return
         (self._run(spec) / HELD).write_text(str(spec.volume_dir))
-        await self._hypervisor.call(lambda libvirt: libvirt.createXML(xml, _PAUSED))
+        await self._hypervisor.call(lambda libvirt: libvirt.createXML(xml, PAUSED))
         await memory.transfer(self._hypervisor, spec.disk_name, "snapshot-load", saved.file)
         await self._let_go(spec)
 
@@ -118,8 +144,7 @@ class Holding(ABC):
             if volume:
                 await asyncio.to_thread(memory.forget, Path(volume))  # gigabytes, and a sync
             await self._hypervisor.with_domain(spec.disk_name, resume)
-            if volume:
-                await self._hypervisor.with_domain(spec.disk_name, vsock.plug)
+            running.socket_wanted.set()
         held.unlink(missing_ok=True)
 
 

@@ -1,4 +1,4 @@
-"""What comes and goes while a virtual machine runs: disks, nics, memory.
+"""What comes and goes while a virtual machine runs: disks, nics, memory, processors.
 
 Owns the file `machine.json` beside an instance, which says what the machine was given, also to a daemon that comes later.
 Called by drivers/qemu/driver.py. A device is out when the machine has let go of it, not when it was asked to.
@@ -22,6 +22,7 @@ from incus_actors.drivers.networks.network_helper import NetworkHelper
 from incus_actors.drivers.qemu.disks import disk_alone, is_directory, serial, speeds
 from incus_actors.drivers.qemu.domain import free_port, interface, memory_mib, processors
 from incus_actors.drivers.qemu.hypervisor import Hypervisor
+from incus_actors.drivers.qemu.layout import layout_of
 from incus_actors.drivers.qemu.tree import read, written
 from incus_actors.errors import BadRequestError
 
@@ -77,22 +78,35 @@ def _disks(spec: InstanceSpec) -> dict[str, dict[str, str]]:
 
 
 async def resize(hypervisor: Hypervisor, spec: InstanceSpec) -> None:
-    """Give a running machine the memory that it is to have now. Raises BadRequestError for more than it began with."""
+    """Give a running machine the memory and the processors that it is to have now. Raises BadRequestError for more than it has room for, DriverError."""
     disks, was = _noted(spec)
     now = _size(spec)
     if not was or was == now:
         return
-    if was["processors"] != now["processors"]:
-        raise BadRequestError("The processors of a virtual machine can only be changed while it is stopped")
     began = int(was.get("began") or was["memory"])
     if int(now["memory"]) > began:
         raise BadRequestError(
             "Cannot increase memory size beyond boot time size when VM is running"
             f" (Boot time size {began}MiB, new size {now['memory']}MiB)"
         )
+    if was["processors"] != now["processors"]:
+        await hypervisor.with_domain(spec.disk_name, lambda domain: _set_processors(domain, spec))
     kib = int(now["memory"]) << 10
     await hypervisor.with_domain(spec.disk_name, lambda domain: domain.setMemoryFlags(kib, _LIVE))
     _note(spec, disks, {**now, "began": str(began)})
+
+
+def _set_processors(domain: Any, spec: InstanceSpec) -> None:
+    """Raises BadRequestError, libvirt.libvirtError when the machine keeps one."""
+    count, pinned = processors(spec.config, 1 << 10)
+    tree = _tree(domain)
+    if pinned or tree.find("cputune/vcpupin") is not None:
+        raise BadRequestError("Pinned processors of a virtual machine can only be changed while it is stopped")
+    if count > (most := int(tree.findtext("vcpu", "1"))):
+        raise BadRequestError(f"The virtual machine has room for {most} processors until it is started anew")
+    if count < layout_of(tree).processors and tree.get("type") != "kvm":  # QEMU goes on using what it has freed then
+        raise BadRequestError("Processors can only be taken from an emulated virtual machine while it is stopped")
+    domain.setVcpusFlags(count, _LIVE)
 
 
 async def plug(hypervisor: Hypervisor, helper: NetworkHelper, spec: InstanceSpec) -> None:

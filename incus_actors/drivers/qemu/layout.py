@@ -33,6 +33,7 @@ class Layout(Struct, frozen=True):
     ports: int
     disks: dict[str, tuple[str, int]]
     nics: dict[str, int]
+    processors_max: int = 0
 
 
 def layout_of(domain: Element) -> Layout:
@@ -40,7 +41,8 @@ def layout_of(domain: Element) -> Layout:
     return Layout(
         machine=_attribute(domain, "os/type", "machine"),
         memory_kib=int(domain.findtext("memory", "0")),
-        processors=int(domain.findtext("vcpu", "1")),
+        processors=_processors(domain),
+        processors_max=int(domain.findtext("vcpu", "1")),
         ports=len(domain.findall(PORT)),
         disks={
             disk.findtext("serial", ""): (_attribute(disk, "target", "dev"), _port(disk))
@@ -48,6 +50,10 @@ def layout_of(domain: Element) -> Layout:
         },
         nics={_attribute(nic, "mac", "address"): _port(nic) for nic in domain.iterfind("devices/interface")},
     )
+
+
+def _processors(domain: Element) -> int:
+    return int(_attribute(domain, "vcpu", "current") or domain.findtext("vcpu", "1"))
 
 
 def _attribute(element: Element, path: str, name: str) -> str:
@@ -62,7 +68,7 @@ def _port(device: Element) -> int:
 
 def settle(domain: Element, layout: Layout) -> None:
     """Put the devices of a definition where they were. Raises BadRequestError if it is a machine of another size."""
-    now = (int(domain.findtext("memory", "0")) << 10, int(domain.findtext("vcpu", "1")))
+    now = (int(domain.findtext("memory", "0")) << 10, _processors(domain))
     if now != (layout.memory_kib, layout.processors):
         raise BadRequestError(
             f"Its saved state is that of a machine with limits.memory={layout.memory_kib >> 10}MiB and"

@@ -46,6 +46,8 @@ class RunningMachine:
         self.frozen = False
         self.holders = 0  #: who has it stand still for a moment
         self.turn = asyncio.Lock()  #: of whoever has it stand still, or go on
+        self.socket_wanted = asyncio.Event()  #: its virtual socket may be plugged in again
+        self.keeper: asyncio.Task[None] | None = None  #: of that
         self.ended: asyncio.Future[None] = asyncio.get_running_loop().create_future()
         self.cleaned = asyncio.Event()  #: nothing of it is left on the host
         self._on_end = on_end
@@ -60,6 +62,8 @@ class RunningMachine:
 
     def release(self) -> None:
         """Close what is ours; the machine goes on."""
+        if self.keeper is not None:
+            self.keeper.cancel()
         if self._pidfd >= 0:
             asyncio.get_running_loop().remove_reader(self._pidfd)
             os.close(self._pidfd)

@@ -333,9 +333,9 @@ class PathStorage(PathTrees):
 
 
 def tar_of(
-    path: Path, *, prefix: str = "", without: Iterable[str] = (), notes: Path | None = None
+    path: Path, *, prefix: str = "", without: Iterable[str] = (), notes: Path | None = None, besides: Path | None = None
 ) -> AsyncGenerator[bytes, None]:
-    """Yield a tar of a directory; its names begin with "./", or with `prefix`. `without`: files directly in it.
+    """Yield a tar of a directory; its names begin with "./", or with `prefix`. `without`: files directly in it; `besides`: one from elsewhere.
 
     `notes`: a directory in which it is written down what was there: the next tar with the same notes has only what has changed,
     and what is gone (`untar` with `changes`).
@@ -347,9 +347,10 @@ def tar_of(
     options = ("--one-file-system", *TAR_OPTIONS, *renamed, *left_out)
     # 1: a file changed while it was read, as in every copy of something that is in use.
     command = ("tar", "--create", "--file=-", f"--directory={path}", *options, ".")
-    return commands.output_of(
-        *command, accepted=(0, 1), within=commands.Within(reads=(path,), writes=() if notes is None else (notes,))
-    )
+    more = () if besides is None else (f"--directory={besides.parent}", besides.name)
+    reads = (path,) if besides is None else (path, besides.parent)
+    within = commands.Within(reads=reads, writes=() if notes is None else (notes,))
+    return commands.output_of(*command, *more, accepted=(0, 1), within=within)
 
 
 async def untar(

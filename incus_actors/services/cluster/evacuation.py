@@ -48,10 +48,10 @@ class Moves:
     def __init__(self, moves: InstanceMoveService) -> None:
         self._moves = moves
 
-    async def move(self, instance_id: int, target: int, origin: str) -> None:
+    async def move(self, instance_id: int, target: int, origin: str, *, live: bool) -> None:
         """Move an instance of this member to another one. Raises ApiError."""
         # The operation of an evacuation shows which instance moves, not its bytes.
-        await self._moves.move(self._moves.to_member(instance_id, target, origin), Unwatched())
+        await self._moves.move(self._moves.to_member(instance_id, target, origin, rather_live=live), Unwatched())
 
 
 class EvacuationService:

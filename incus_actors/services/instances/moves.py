@@ -14,7 +14,7 @@ from msgspec.structs import replace
 
 from incus_actors.actors.cluster.evacuation import ORIGIN
 from incus_actors.actors.host import Host, source_of
-from incus_actors.actors.instances import nics
+from incus_actors.actors.instances import live, nics
 from incus_actors.actors.instances.arrivals import ARRIVALS_PATH, Landed
 from incus_actors.actors.instances.moves import INSTANCE, MEMBER, POOL, PROJECT, MoveOptions
 from incus_actors.actors.instances.snapshot_plans import check_idle
@@ -59,7 +59,7 @@ LANDED_S = 700.0
 
 class Move(Struct, frozen=True):
     """A move that was checked. `pool` "": that of the same name; `change`: what the instance becomes besides; `origin`: the member that an
-    evacuation takes it from."""
+    evacuation takes it from; `live`: a machine goes with its memory."""
 
     instance_id: int
     member_id: int
@@ -69,6 +69,7 @@ class Move(Struct, frozen=True):
     change: InstanceChange | None = None
     instance_only: bool = False
     origin: str = ""
+    live: bool = False
 
 
 class InstanceMoveService:
@@ -116,7 +117,20 @@ class InstanceMoveService:
         move = Move(record.id, member_id, to_project, to_name, pool, change, post.instance_only)
         if change is not None:
             await nics.check_change(self._host, record, self._after(database, move, change))
-        return move
+        return self._live(record, move) if post.live and live.is_possible(self._host, record) else move
+
+    def _live(self, record: InstanceRecord, move: Move) -> Move:
+        """Return the same move of a machine that runs on. Raises BadRequestError if it can't."""
+        reason = live.obstacle(self._host, record)
+        if move.member_id == record.node_id:
+            reason = "it stays on its member"
+        elif move.change is not None or (move.project, move.name) != (record.project, record.name):
+            reason = "its name, project or configuration changes"
+        if reason:
+            raise BadRequestError(
+                f"The instance can't be moved while it runs: {reason}", remedy="--stateless stops and starts it"
+            )
+        return replace(move, live=True)
 
     def _change(self, record: InstanceRecord, post: InstancePost, project: str, pool: str) -> InstanceChange | None:
         """Return what the instance becomes, None if that is what it is, but for its pool. Raises unless the project allows it."""
@@ -188,10 +202,11 @@ class InstanceMoveService:
             subject = Subject(move.name, record.type, after.expanded_config, after.expanded_devices)
             return joined(free, _admitted(database, record, move.project, subject, change.config))
 
-    def to_member(self, instance_id: int, member_id: int, origin: str = "") -> Move:
-        """Return the move of an instance of this member to another, as it is. Raises NotFoundError."""
+    def to_member(self, instance_id: int, member_id: int, origin: str = "", *, rather_live: bool = False) -> Move:
+        """Return the move of an instance of this member to another, as it is; `rather_live`: with its memory, if it can. Raises ApiError."""
         record = self._host.record(instance_id)
-        return Move(record.id, member_id, record.project, record.name, origin=origin)
+        runs_on = rather_live and live.is_possible(self._host, record) and not live.obstacle(self._host, record)
+        return Move(record.id, member_id, record.project, record.name, origin=origin, live=runs_on)
 
     async def move(self, move: Move, report: Report, caller: Caller | None = None) -> None:
         """Do it, and return when the instance runs again, if it did. Whatever is raised, it is in exactly one place: where its
@@ -207,7 +222,11 @@ class InstanceMoveService:
             INSTANCE: move.name,
         }
         options = MoveOptions(
-            counter(record.name, report), move.change, move.instance_only, lambda change: self._room(move, change)
+            counter(record.name, report),
+            move.change,
+            move.instance_only,
+            lambda change: self._room(move, change),
+            move.live,
         )
         with self._plans.new("instance.move", record.id, details) as plan:
             here = transactions.still_here(record.id, record.node_id)

@@ -79,6 +79,13 @@ class VolumeSender:
         limit = tools.pool(row.pool).config_on(tools.host.member_id()).get("rsync.bwlimit", "")
         return stream if not limit else slowed(stream, parse_size(limit))
 
+    async def join(self, name: str, wire: Wire) -> None:
+        """Join another member to a socket of a machine that leaves, until either has gone. Nothing is done if it doesn't leave any more: who
+        asks sees the end of the connection."""
+        join = self._tools.host.sockets.pop(name, None)
+        if join is not None:
+            await join(wire)
+
     def _snapshots(self, row: VolumeRow) -> list[str]:
         found = [snapshot.name for snapshot in self._tools.snapshots(row) if not snapshot.phase]
         if row.type == "custom":

@@ -1,26 +1,28 @@
-"""Virtual machines with the stock client, from any member: one tiny machine, emulated, for everything that is shown here.
-
-Only when it is asked for: QEMU and libvirt are 200 MB to install, and an emulated kernel takes what processor there is.
-"""
+"""Virtual machines with the stock client, from any member: one tiny machine, emulated, for everything that is shown here."""
 
 from __future__ import annotations
 
 import os
+import shutil
 import signal
+import socket
+import struct
 import subprocess
 from collections.abc import Iterator
 from pathlib import Path
 
+import pexpect
 import pytest
-from machine_kit import TinyMachine, tiny_machine
+from cryptography.hazmat.primitives import hashes
+from cryptography.hazmat.primitives.asymmetric import padding
+from cryptography.hazmat.primitives.serialization import load_der_public_key
 
 from incus_actors.drivers.qemu.hypervisor import run_directory
+from incus_actors.testing.images.tiny_machine import TinyMachine, tiny_machine
 from incus_actors.testing.lab.cluster import wait_for
 
 pytestmark = [
-    pytest.mark.may_skip,
-    pytest.mark.timeout(1800),
-    pytest.mark.skipif(os.environ.get("INCUS_ACTORS_MACHINES", "0") == "0", reason="emulated: INCUS_ACTORS_MACHINES=1"),
+    pytest.mark.timeout(600),
 ]
 BOOT_S = 200  # emulated, beside whatever else runs
 
@@ -62,8 +64,62 @@ def gone(pid: int) -> bool:
     return not Path(f"/proc/{pid}").exists()
 
 
-def test_a_machine_lives_like_a_container(incus, cluster, machine, tmp_path) -> None:
+def first_of_spice(address: str) -> int:
+    """Begin the main channel as a viewer does; return the kind of the first message that comes."""
+    with socket.socket(socket.AF_UNIX) as link, link.makefile("rwb") as viewer:
+        link.settimeout(BOOT_S)
+        link.connect(address)
+        link.sendall(b"REDQ" + struct.pack("<IIIIBBIII", 2, 2, 18, 0, 1, 0, 0, 0, 18))
+        answer = viewer.read(struct.unpack("<4sIII", viewer.read(16))[3])
+        oaep = padding.OAEP(padding.MGF1(hashes.SHA1()), hashes.SHA1(), None)
+        link.sendall(load_der_public_key(answer[4:166]).encrypt(b"\0", oaep))  # no password
+        assert viewer.read(4) == bytes(4)
+        return struct.unpack("<QH", viewer.read(10))[1]
+
+
+def check_what_it_shows(incus, member) -> None:
+    """Its serial console, its screen, its metrics."""
+    console = pexpect.spawn("incus console v1", env=incus.environment, timeout=BOOT_S, encoding="utf-8")
+    with console:
+        console.expect("To detach")
+        while console.sendline("echo $((6*7))th") and console.expect(["42th", pexpect.TIMEOUT], timeout=2):
+            assert console.isalive()  # the first line only wakes its shell
+    assert "42th" in incus("console", "v1", "--show-log")
+    without_viewers = {**incus.environment, "PATH": "/nonexistent"}
+    with pexpect.spawn(
+        shutil.which("incus"), ["console", "v1", "--type=vga"], env=without_viewers, timeout=BOOT_S
+    ) as vga:
+        vga.expect(r"spice\+unix://(\S+)\s")
+        assert first_of_spice(vga.match[1].decode()) == 103  # SPICE_MSG_MAIN_INIT
+    assert raw(incus.member, "/1.0/instances/v1/console?type=vga").startswith(b"\x89PNG")
+    assert b'incus_cpu_effective_total{name="v1",project="default",type="virtual-machine"} 1' in raw(
+        member, "/1.0/metrics"
+    )
+
+
+def raw(member, path: str) -> bytes:
+    """Return the body of an answer that is no JSON."""
+    with socket.socket(socket.AF_UNIX) as link, link.makefile("rb") as answer:
+        link.connect(str(member.client.path))
+        link.sendall(f"GET {path} HTTP/1.0\r\nHost: incus\r\n\r\n".encode())
+        return answer.read().partition(b"\r\n\r\n")[2]
+
+
+def check_refusals(incus, container_image: str) -> None:
+    """What can't be a machine, or makes no sense for one."""
+    for command, text in (
+        (f"init {container_image} v0 --vm", "Asked for a VM but image is of type container"),
+        ("init vm v0 --vm -d root,size=8MiB", "Source image size (41943040) exceeds specified volume size (8388608)"),
+        ("config device add empty d unix-char path=/dev/null", 'Unsupported device type "unix-char"'),
+        ("config set empty security.privileged=true", "Unknown configuration key: security.privileged"),
+        ("console empty --type=vga", "Instance is not running"),
+    ):
+        assert incus.fails(*command.split()).endswith(text)
+
+
+def test_a_machine_lives_like_a_container(incus, cluster, machine, image, tmp_path) -> None:
     wait_for(lambda: incus.run("init", "empty", "--empty", "--vm").returncode == 0, "m1 says what it can")
+    check_refusals(incus, image)
     keys = [word for item in machine.config().items() for word in ("-c", "=".join(item))]
     incus("init", "vm", "v1", "--vm", "-d", "root,size=64MiB", *keys, timeout=BOOT_S)
     web = f"{cluster.members[0].address}:8080"
@@ -95,6 +151,8 @@ def test_a_machine_lives_like_a_container(incus, cluster, machine, tmp_path) -> 
         "empty,STOPPED,VIRTUAL-MACHINE,m1",
         "v1,RUNNING,VIRTUAL-MACHINE,m1",
     ]
+
+    check_what_it_shows(incus, cluster.members[0])
 
     # its daemon and its libvirtd are killed, and it doesn't notice
     incus("exec", "v1", "--", "sync", timeout=BOOT_S)  # a snapshot has what is on the disk, as after a power cut

@@ -55,7 +55,7 @@ class Carrier:
         self.moved: list[str] = []
         self.under_way: dict[int, asyncio.Task[None]] = {}
 
-    async def move(self, instance_id: int, target: int, origin: str) -> None:
+    async def move(self, instance_id: int, target: int, origin: str, *, live: bool) -> None:
         """Like a plan it goes on when whoever waits has died; asked again, it is still the same one."""
         record = by_id(self.everybody[0].database, instance_id)
         assert record is not None

@@ -63,8 +63,9 @@ def disks(spec: InstanceSpec) -> list[tuple[str, ...]]:
         ({}, "memory", "1024"),
         ({"limits.memory": "25%"}, "memory", "2048"),
         ({"limits.memory": "512MiB"}, "memory", "512"),
-        ({}, "vcpu", "1"),
-        ({"limits.cpu": "3"}, "vcpu", "3"),
+        ({}, "vcpu/@current", "1"),
+        ({}, "vcpu", "4"),  # room for all that the host has
+        ({"limits.cpu": "3"}, "vcpu/@current", "3"),
         ({"limits.cpu": "1-2,9"}, "vcpu", "2"),  # the host has no 9
         ({"limits.cpu": "1-2"}, "cputune/vcpupin[2]/@cpuset", "2"),
         ({"volatile.uuid": "a2489580-7f8a-4338-9577-99ed7c6ba6cb"}, "uuid", "a2489580-7f8a-4338-9577-99ed7c6ba6cb"),
@@ -143,8 +144,10 @@ def test_disks_are_as_fast_as_they_may_be():
 def test_processors_near_each_other():
     place = replace(PLACE, nodes={0: (0, 1), 1: (2, 3)})
     config = {**PLAIN, "limits.cpu": "2", "limits.cpu.nodes": "1"}
-    assert [one.get("cpuset") for one in tree(machine(config), place).iter("vcpu")] == ["2,3"]
-    assert [one.get("cpuset") for one in tree(machine({**config, "limits.cpu": "0-1"}), place).iter("vcpu")] == [None]
+    assert [one.get("cpuset") for one in tree(machine(config), place).findall("vcpu")] == ["2,3"]
+    assert [one.get("cpuset") for one in tree(machine({**config, "limits.cpu": "0-1"}), place).findall("vcpu")] == [
+        None
+    ]
     with pytest.raises(BadRequestError, match="this server has the NUMA nodes"):
         tree(machine({**config, "limits.cpu.nodes": "7"}), place)
 

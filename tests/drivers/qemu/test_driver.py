@@ -1,32 +1,29 @@
 """One tiny machine, emulated, without a daemon: what libvirt, QEMU and the stock agent really do with what we say.
 
-Only when it is asked for: it needs QEMU and libvirt, and most of a processor for a minute.
+It takes most of a processor for twenty seconds.
 """
 
 from __future__ import annotations
 
 import asyncio
-import os
 import subprocess
 from collections.abc import AsyncIterator
 from pathlib import Path
 
 import pytest
-from machine_kit import tiny_machine
 from msgspec.structs import replace
 
 from incus_actors.drivers.base import ExecRequest, InstanceSpec, RunStatus
 from incus_actors.drivers.qemu.driver import QemuDriver
 from incus_actors.drivers.qemu.memory import FILE
 from incus_actors.errors import BadRequestError
+from incus_actors.testing.images.tiny_machine import tiny_machine
 
 pytestmark = [
     pytest.mark.real,
-    pytest.mark.may_skip,
-    pytest.mark.timeout(1200),
-    pytest.mark.skipif(os.environ.get("INCUS_ACTORS_MACHINES", "0") == "0", reason="emulated: INCUS_ACTORS_MACHINES=1"),
+    pytest.mark.timeout(600),
 ]
-BOOT_S, STOP_S = 600.0, 200.0  # emulated, beside whatever else runs
+BOOT_S, STOP_S = 200.0, 200.0  # emulated, beside whatever else runs
 NIC = {"type": "nic", "nictype": "p2p"}
 
 
@@ -97,6 +94,12 @@ async def test_a_machine_has_what_it_was_given_and_hears_its_power_button(driver
     assert told.startswith("8192\n")
     assert "0000:06:00.0" in told
 
+    # so does a processor
+    spec = replace(spec, config={**spec.config, "limits.cpu": "2"})
+    await driver.apply_limits(spec)
+    online = "until echo 1 >/sys/devices/system/cpu/cpu1/online; do usleep 100000; done; nproc"
+    assert await said(driver, spec, online) == "2\n"
+
     # it is stopped with its memory, and goes on with that: once, and with its devices where they are
     await said(driver, spec, "echo here >/tmp/x")  # no disk has it
     async with driver.remembered(spec):  # for a snapshot
@@ -109,6 +112,10 @@ async def test_a_machine_has_what_it_was_given_and_hears_its_power_button(driver
     await driver.start(spec)
     assert (await said(driver, spec, f"cat /tmp/x; touch /root/x && sync; {places}")).startswith("here\n")
     assert not (spec.volume_dir / FILE).exists()
+
+    assert await said(driver, spec, "nproc") == "2\n"
+    with pytest.raises(BadRequestError, match="only be taken from an emulated"):
+        await driver.apply_limits(replace(spec, config={**spec.config, "limits.cpu": "1"}))
 
     await driver.stop(spec, timeout_s=STOP_S)
     assert driver.status(spec) is RunStatus.STOPPED

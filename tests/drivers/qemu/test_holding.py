@@ -40,7 +40,9 @@ class Machine(Holding):
 
     def _find(self, spec: InstanceSpec) -> Any:
         if self._running is None:
-            self._running = SimpleNamespace(spec=spec, frozen=False, holders=0, turn=asyncio.Lock())
+            self._running = SimpleNamespace(
+                spec=spec, frozen=False, holders=0, turn=asyncio.Lock(), socket_wanted=asyncio.Event()
+            )
         return self._running
 
     _require = _find
@@ -57,8 +59,7 @@ async def test_a_snapshot_with_its_memory_lets_nobody_go_on_whose_disk_is_read(
 
     monkeypatch.setattr(memory, "save", save)
     monkeypatch.setattr(memory, "forget", lambda _volume: forgotten.append(threading.current_thread()))
-    for name in ("plug", "unplug"):
-        monkeypatch.setattr(vsock, name, lambda _domain: None)
+    monkeypatch.setattr(vsock, "unplug", lambda _domain: None)
     async with machine.still(spec):
         async with machine.remembered(spec):
             assert machine.state == 3

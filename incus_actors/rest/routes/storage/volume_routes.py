@@ -9,7 +9,7 @@ from __future__ import annotations
 from aiohttp import hdrs, web
 
 from incus_actors.errors import BadRequestError, MemberError, NotFoundError
-from incus_actors.gateway.volume_transfer import STREAM_PATH, WIRE_PATH, read_request
+from incus_actors.gateway.volume_transfer import SOCKET_PATH, STREAM_PATH, WIRE_PATH, read_request
 from incus_actors.gateway.websockets import accept_websocket
 from incus_actors.gateway.wires import WebSocketWire
 from incus_actors.model.volumes import Volume, VolumePost, VolumePut, VolumesPost
@@ -52,6 +52,7 @@ def routes() -> list[RouteSpec]:
         RouteSpec("GET", f"{ONE}/state", get_state, project_scoped=True, forward=holder),
         RouteSpec("GET", STREAM_PATH, send_to_member, access="member"),
         RouteSpec("GET", WIRE_PATH, refresh_member, access="member"),
+        RouteSpec("GET", SOCKET_PATH, join_member, access="member"),
     ]
 
 
@@ -175,6 +176,13 @@ async def refresh_member(request: web.Request) -> web.StreamResponse:
     wanted = read_request(request.match_info["id"], request.query)
     ws = await accept_websocket(request)
     await use_cases(request).files.send(wanted.volume_id, wanted.snapshot, WebSocketWire(ws))
+    return ws
+
+
+async def join_member(request: web.Request) -> web.StreamResponse:
+    """The disk or the memory of a running machine for the member that it moves to: a websocket between the two QEMUs."""
+    ws = await accept_websocket(request)
+    await use_cases(request).sender.join(request.match_info["name"], WebSocketWire(ws))
     return ws
 
 

@@ -1,6 +1,6 @@
 """The smallest virtual machine that behaves like one of Incus: Debian's cloud kernel, busybox, and a loader for the agent.
 
-Built once, from the kernel's package, into the cache of DebianImage. The kernel is given directly: no firmware, no boot loader,
+Built once, from the kernel's package, into the cache of DebianImage, for tests and the benchmark. The kernel is given directly: no firmware, no boot loader,
 a login in seconds even where QEMU emulates all of it.
 """
 

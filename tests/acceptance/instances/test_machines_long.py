@@ -1,0 +1,103 @@
+"""What CI has no time for, with a tiny machine: its daemon dies at every step of a start and a stop; it lives on btrfs and ZFS, and with a macvlan."""
+
+from __future__ import annotations
+
+import contextlib
+import os
+from collections.abc import Iterator
+
+import pytest
+from killed_kit import Death, Mortals, things_of
+from zfs_kit import answering
+
+from incus_actors.drivers.qemu.hypervisor import run_directory
+from incus_actors.testing.images.tiny_machine import tiny_machine
+from incus_actors.testing.lab.cluster import LabCluster, wait_for
+from incus_actors.testing.lab.machines import SEGMENT, LedgerClient, join_members, qemu_of, serve_command
+
+pytestmark = [
+    pytest.mark.may_skip,
+    pytest.mark.timeout(2400),
+    pytest.mark.skipif(os.environ.get("INCUS_ACTORS_MACHINES", "0") == "0", reason="long: INCUS_ACTORS_MACHINES=1"),
+]
+BOOT_S = 200
+KEYS = ("-d=root,size=64MiB", "-c=migration.stateful=true")
+
+
+@contextlib.contextmanager
+def two_members(incus_on) -> Iterator[Mortals]:
+    lab, machine = LabCluster.in_namespaces(2, prefix="amk"), tiny_machine()
+    mortals = Mortals(lab)
+    try:
+        lab.form()
+        lab.wait_until_healthy()
+        join_members(lab)
+        for member in lab.members:
+            incus_on(member)("config", "set", "virtual-machines.emulation=true")
+        incus = incus_on(lab.members[0])
+        incus("image", "import", str(machine.metadata), str(machine.disk), "--alias", "vm")
+        incus("profile", "set", "default", *(f"{key}={value}" for key, value in machine.config().items()))
+        yield mortals
+    finally:
+        lab.destroy()
+
+
+def said(incus, name: str, command: str) -> str:
+    wait_for(lambda: incus.run("exec", name, "--", "true").returncode == 0, "its agent", timeout_s=BOOT_S, every_s=0.5)
+    return str(incus("exec", name, "--", "sh", "-c", command))
+
+
+@pytest.mark.parametrize("driver", ["btrfs", "zfs"])
+def test_snapshots_and_a_live_move_in_pools_that_keep_moments(incus_on, tmp_path, driver: str) -> None:
+    with answering(tmp_path) if driver == "zfs" else contextlib.nullcontext(), two_members(incus_on) as mortals:
+        lab, incus = mortals.lab, incus_on(mortals.lab.members[0])
+        for member in lab.members:  # on one machine, so the pools need names of their own
+            name = [f"zfs.pool_name={lab.network.prefix}{member.name}"] if driver == "zfs" else []
+            incus("storage", "create", "p", driver, "--target", member.name, "size=500MiB", *name)
+        incus("storage", "create", "p", driver)
+        incus("launch", "vm", "v1", "--vm", "--target=m1", "-s=p", *KEYS, timeout=BOOT_S)
+        said(incus, "v1", "echo before >/root/x; sync; echo first >/tmp/boot")
+        incus("snapshot", "create", "v1", "s1")
+        said(incus, "v1", "echo after >/root/x; sync")
+        incus("move", "v1", "--target=m2", timeout=BOOT_S)
+        assert said(incus, "v1", "echo 3 >/proc/sys/vm/drop_caches; cat /root/x /tmp/boot") == "after\nfirst\n"
+        incus("snapshot", "restore", "v1", "s1", timeout=BOOT_S)
+        assert said(incus, "v1", "cat /root/x") == "before\n"
+        incus("delete", "-f", "v1")
+        incus("storage", "delete", "p")
+
+
+def test_a_macvlan_nic_is_reached_from_the_network(incus_on) -> None:
+    with two_members(incus_on) as mortals:
+        incus, address = incus_on(mortals.lab.members[0]), mortals.lab.network.address(201)
+        incus("init", "vm", "v1", "--vm", "--target=m1", *KEYS)
+        incus("config", "device", "add", "v1", "eth0", "nic", "nictype=macvlan", "parent=eth0")
+        incus("start", "v1", timeout=BOOT_S)
+        said(incus, "v1", serve_command(address))
+        client = LedgerClient(address)
+        client.gap_s()
+        assert client.close().startswith("1\n2\n")
+
+
+@pytest.mark.parametrize("command", ["start v1", "stop -f v1"])
+def test_whichever_step_of_its_daemon_is_the_last_a_machine_runs_or_has_left_nothing(incus_on, command: str) -> None:
+    with two_members(incus_on) as mortals:
+        member = mortals.lab.members[0]
+        incus = incus_on(member)
+        incus("launch", "vm", "v1", "--vm", "--target=m1", f"-n={SEGMENT}", *KEYS, "-c=boot.autostart=false")
+        incus("stop", "-f", "v1")
+        links, step, died = things_of(member)["links"], 0, True
+        while died:
+            step += 1
+            if command != "start v1":
+                incus("start", "v1")
+            died = mortals.run(incus, command.split(), member, member, Death(step))
+            print(step, mortals.steps(member)[-1], flush=True)
+            # libvirtd may still be at what the dead daemon has asked for
+            wait_for(lambda: not incus.run("start", "v1").returncode or qemu_of(member, "v1"), "it runs", every_s=0.5)
+            assert incus("list", "-fcsv", "-cs", "v1") == "RUNNING\n"
+            incus("stop", "-f", "v1")
+            assert not qemu_of(member, "v1")
+            assert things_of(member)["links"] == links
+            assert not list(run_directory(member.directory).glob("m-*"))
+        assert step > 5

@@ -145,6 +145,13 @@ class Chain(Struct, eq=False):
             self._alike.clear()
         self._attached = now
 
+    def needs_more(self) -> None:
+        """The instance needs something of a member that it didn't: no copy counts before its member has been asked, and taken another generation."""
+        self._alike.clear()
+        self.anew = True
+        for follower in self.followers.values():
+            follower.ask = True
+
     def next_name(self) -> str:
         """Return a name that no generation has had."""
         self._number += 1
@@ -182,8 +189,8 @@ class Chain(Struct, eq=False):
         follower = self.followers.get(member)
         if follower is not None:
             follower.has, follower.ask, follower.heard = frozenset(names) & self.own, False, True
-            if follower.problem == UNREACHED:
-                follower.problem = ""
+            if follower.problem == UNREACHED or not self.pending(member):
+                follower.problem, follower.failing_ms = "", None
 
     def pending(self, member: int) -> tuple[Part, ...]:
         """Return what a member lacks, in the order in which it needs it: each part builds on the one before."""

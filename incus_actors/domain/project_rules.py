@@ -101,6 +101,8 @@ def check_given(name: str, project: Config, subject: Subject, given: Config) -> 
     for key in sorted(given):
         if key.startswith("volatile.") and key != "volatile.base_image":  # clients send that one with every copy
             raise MemberError(f'Setting "{key}" on {_noun(subject)} "{subject.name}" in project "{name}" is forbidden')
+    if not may_name_members(project) and any(not one.startswith("@") for one in items(given.get(TARGETS, ""))):
+        raise MemberError(f'This project doesn\'t allow cluster member targeting: "{TARGETS}" takes groups ("@NAME")')
 
 
 def check_restrictions(name: str, project: Config, subject: Subject) -> None:
@@ -153,8 +155,6 @@ def _check_key(name: str, project: Config, subject: Subject, key: str, value: st
             raise MemberError(f'Use of low-level config "{key}" {where} is forbidden')
         return
     problem = _value_problem(project, key, value) if container else ""
-    if key == TARGETS and not may_name_members(project) and any(not one.startswith("@") for one in items(value)):
-        problem = 'This project doesn\'t allow cluster member targeting: name groups ("@NAME")'
     if problem:
         raise MemberError(f'Invalid value "{value}" for config "{key}" {where}: {problem}')
 

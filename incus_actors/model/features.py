@@ -33,14 +33,13 @@ FEATURES: Final = (
     Feature(4, "networks have forwards", schema=7, sqlite=(3, 37, 0)),
     Feature(5, "networks have access control lists", schema=8, sqlite=(3, 37, 0)),
     Feature(6, "copies have the attached volumes of instances", schema=8, sqlite=(3, 37, 0)),
-    Feature(
-        7, "pools and networks are made and removed by plans; proposals travel together", schema=9, sqlite=(3, 37, 0)
-    ),
+    Feature(7, "plans of pools, networks and failed disks; proposals travel together", schema=9, sqlite=(3, 37, 0)),
 )
 ENTRIES_NAME_THEIR_SCHEMA: Final = 2
 CHANGES_ARE_KEPT: Final = 3  #: beside the state: a hash of it that an older release makes would cover them
 #: A member that doesn't know that would give an instance away without them
 ATTACHED_VOLUMES_FOLLOW: Final = 6
+FAILED_DISKS_ARE_LEFT: Final = 7  #: a member that doesn't know that plan would never begin the instance
 PROPOSALS_TRAVEL_TOGETHER: Final = 7  #: a leader that doesn't know that would see only the first of them
 SUPPORTED: Final = FEATURES[-1].level  #: by this release, on a SQLite that is new enough
 

@@ -188,3 +188,13 @@ def test_a_member_is_stuck_when_it_answers_and_takes_nothing_for_a_minute() -> N
     assert chain.stuck(STUCK_MS) == [], "it lacks nothing"
     chain.told(3, [])
     assert chain.followers[3].problem == "", "it has been reached"
+
+
+def test_no_copy_counts_before_its_member_was_asked_for_what_the_instance_needs_now() -> None:
+    chain, now = Chain("7-a", 0, "tag", set()), Moment(0, 0)
+    chain.assign({2: ("current", "t")})
+    chain.captured(chain.next_name(), now)
+    chain.told(2, chain.own)
+    assert chain.ages(now) == {2: 0}
+    chain.needs_more()
+    assert (chain.ages(now), chain.followers[2].ask, chain.anew) == ({}, True, True)

@@ -24,7 +24,6 @@ WHERE = 'on container "c1" of project "p"'
 FORBIDDEN_CONFIG = [
     ("security.nesting", "true", f'Invalid value "true" for config "security.nesting" {WHERE}: Container nesting is'),
     ("security.privileged", "true", f'"security.privileged" {WHERE}: Privileged containers are forbidden'),
-    ("user.actors.ha.targets", "@eu, m2", f"{WHERE}: This project doesn't allow cluster member targeting"),
     ("raw.lxc", "x=y", f'Use of low-level config "raw.lxc" {WHERE} is forbidden'),
     ("linux.kernel_modules", "x", f'Use of low-level config "linux.kernel_modules" {WHERE} is forbidden'),
     ("boot.host_shutdown_timeout", "5", f'Use of low-level config "boot.host_shutdown_timeout" {WHERE} is forbidden'),
@@ -158,6 +157,14 @@ def test_a_profile_may_be_for_virtual_machines():
         rules.check_restrictions("p", {"restricted": "true"}, one("dev", "profile", raw__qemu="-S"))
     allowed = {"restricted": "true", "restricted.virtual-machines.lowlevel": "allow"}
     rules.check_restrictions("p", allowed, one("dev", "profile", raw__qemu="-S"))
+
+
+def test_members_are_named_for_copies_only_where_that_counts():
+    restricted, named = {"restricted": "true"}, {"user.actors.ha.targets": "@eu, m2"}
+    with pytest.raises(MemberError, match="doesn't allow cluster member targeting"):
+        rules.check_given("p", restricted, one(), named)
+    rules.check_given("p", restricted, one(), {"user.actors.ha.targets": "@eu"})
+    rules.check_restrictions("p", restricted, one(named))  # who has the key from before still starts
 
 
 def test_volatile_keys_and_things_that_take_space():

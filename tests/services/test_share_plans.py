@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
+import sqlite3
 from collections.abc import AsyncIterator
+from contextlib import closing
 from pathlib import Path
 
 import pytest
@@ -13,8 +15,11 @@ from incus_actors.errors import ApiError
 from incus_actors.model.resources import NetworksPost, PoolsPost
 from incus_actors.model.shares import ShareState
 from incus_actors.services.server.plans import unfinished
+from incus_actors.state import schema
 from incus_actors.state.queries import networks, storage
+from incus_actors.state.queries.plans import PlanRow
 from incus_actors.state.transactions import networks as network_transactions
+from incus_actors.state.transactions import plans as plan_transactions
 from incus_actors.state.transactions import storage as pool_transactions
 from incus_actors.tasks import spawn
 
@@ -61,3 +66,13 @@ async def test_a_creation_that_fails_after_a_crash_is_undone(two: ServiceKit, su
     assert (await two.consensus.propose(failed)).applied
     await two.actors.start_child(two.plans)
     await until(lambda: shares() == {2: ShareState.DELETING})  # ours is gone, and node2 is told
+
+
+def test_plans_of_members_end_before_the_schema_has_those_of_pools() -> None:
+    """While a cluster is being upgraded members are evacuated."""
+    with closing(sqlite3.connect(":memory:")) as database:
+        (migration,) = schema.pending_migrations(0, upto=8)
+        ended = plan_transactions.end(PlanRow(1, "member.evacuate", "member", 1, None, "", "", False, {}, "operation"))
+        for statement in (*migration.statements, *ended.statements):
+            changed = database.execute(statement.sql, statement.parameters).rowcount
+        assert changed == 0

@@ -335,7 +335,8 @@ def evacuee(
         instance_type=record.type,
         priority=priority(config, order),
         ties=tie(
-            without_volumes(record.expanded_devices) if goes_along else record.expanded_devices, bridges_there=there
+            without_volumes(record.expanded_devices) if goes_along else record.expanded_devices,
+            bridges_there=there and not shared,
         ),
         stateful=is_true(config.get("migration.stateful")),
         pools=frozenset({root} if root else ()),
@@ -343,7 +344,7 @@ def evacuee(
         allowed=allowed_groups(rules),
         restricted=restricted(rules),
         copies=copies,
-        only_there=(goes_along and not shared) or (there and bool(host_bridges(record.expanded_devices))),
+        only_there=not shared and (goes_along or (there and bool(host_bridges(record.expanded_devices)))),
     )
 
 

@@ -21,6 +21,7 @@ from incus_actors.actors.runtime.system import ActorSystem
 from incus_actors.domain.leases.takeover import rehearse
 from incus_actors.drivers.storage.mounts import has_failed
 from incus_actors.errors import ApiError
+from incus_actors.model.features import FAILED_DISKS_ARE_LEFT
 from incus_actors.state.queries import leases
 from incus_actors.state.transactions import instances as transactions
 
@@ -36,7 +37,8 @@ async def watch_pools(host: Host, system: ActorSystem, sender: CopySender) -> No
         await sender.busy.wait()
         await asyncio.sleep(LOOK_S)
         paths = {one: host.storage[volume.pool.driver].volume_path(volume) for one, volume in sender.volumes().items()}
-        if suspects := await asyncio.to_thread(_failed, paths):
+        suspects = await asyncio.to_thread(_failed, paths)
+        if suspects and host.consensus().status().feature_level >= FAILED_DISKS_ARE_LEFT:
             await asyncio.sleep(CONFIRM_S)
             failed = await asyncio.to_thread(_failed, suspects)
             targets = _successors(host, sender, failed)

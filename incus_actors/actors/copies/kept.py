@@ -8,6 +8,7 @@ from __future__ import annotations
 import contextlib
 import time
 from collections.abc import AsyncGenerator, Iterable, Mapping, Sequence
+from typing import Final
 
 from msgspec import Struct, field
 
@@ -22,6 +23,8 @@ from incus_actors.drivers.storage.specs import PoolSpec, VolumeSpec
 from incus_actors.drivers.storage.volume_frames import Head, pack
 from incus_actors.state.queries.instance_snapshots import InstanceSnapshotRow
 from incus_actors.state.queries.instances import InstanceRecord
+
+LITTLE_BYTES: Final = 1024  #: no more than signs of life
 
 
 def kept_snapshots(key: str, rows: Iterable[InstanceSnapshotRow]) -> dict[str, str]:
@@ -51,6 +54,10 @@ class Kept(Struct, eq=False):
     def pool(self) -> PoolSpec:
         """Where it is."""
         return self.volume.pool
+
+    def comes(self, member: int) -> bool:
+        """Return whether something is reaching a member now: then what went wrong before is over."""
+        return bool(self.chain.followers[member].sending) and self.bytes > LITTLE_BYTES
 
 
 class Sending:

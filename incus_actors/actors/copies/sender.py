@@ -14,7 +14,7 @@ import time
 from collections.abc import AsyncIterator, Callable, Coroutine, Iterable, Mapping, Sequence
 from typing import Any, Final
 
-from incus_actors.actors.copies.kept import Kept, Sending, kept_snapshots, still_instance
+from incus_actors.actors.copies.kept import LITTLE_BYTES, Kept, Sending, kept_snapshots, still_instance
 from incus_actors.actors.copies.messages import PATH, Follow, Have, Wanted
 from incus_actors.actors.host import Host
 from incus_actors.actors.instances.copies import attached_volumes, tied
@@ -22,6 +22,7 @@ from incus_actors.actors.instances.disks import spec_of
 from incus_actors.actors.runtime.ref import AskError
 from incus_actors.actors.runtime.system import ActorSystem
 from incus_actors.clock import Moment, moment, raw_ms
+from incus_actors.domain.evacuation import host_bridges
 from incus_actors.domain.generations import UNREACHED, Chain, Part, key_of, of
 from incus_actors.domain.leases.settings import aim_ms, too_seldom
 from incus_actors.drivers.storage.generations import Subject
@@ -45,7 +46,6 @@ HEAVY_MOST: Final = 2  #: of these at a time, for each member
 SILENT_MS: Final = (
     120_000  #: who has said nothing for so long, maybe as his instance holds a directory, is none of them
 )
-LITTLE_BYTES: Final = 1024  #: no more than signs of life
 TAKEN: Final = "it has another volume with the name of one that is attached"
 GONE_MS: Final = 2000  #: until a member that can't be reached is tried again
 
@@ -89,8 +89,7 @@ class CopySender:
         for instance_id, kept in self._kept.items():
             ages = kept.chain.ages(now)
             for member, follower in kept.chain.followers.items():
-                comes = bool(follower.sending) and kept.bytes > LITTLE_BYTES  # what went wrong before is over
-                problem = "" if comes else follower.problem or kept.problem
+                problem = "" if kept.comes(member) else follower.problem or kept.problem
                 found.append([instance_id, member, ages.get(member, -1), problem])
             found += [[instance_id, member, -1, TAKEN] for member in sorted(kept.taken)]
         return found
@@ -103,7 +102,12 @@ class CopySender:
 
     def stuck(self) -> tuple[tuple[int, int], ...]:
         """Return (instance, member) for every copy of ours that the leader had better place elsewhere."""
-        return tuple((one, member) for one, kept in self._kept.items() for member in kept.chain.stuck(raw_ms()))
+        return tuple(
+            (one, member)
+            for one, kept in self._kept.items()
+            for member in kept.chain.stuck(raw_ms())
+            if not kept.comes(member)
+        )
 
     def exposed_s(self) -> dict[int, float]:
         """Return for each instance with a copy what would be lost now, in seconds."""
@@ -231,6 +235,8 @@ class CopySender:
             own = set(of(key, await generations.there(volume.pool)))
             chain = Chain(key, epoch, self._host.incarnation, own, apart=generations.every_ms > 0)
             return Kept(record, volume, chain)
+        if host_bridges(record.expanded_devices).items() - host_bridges(known.record.expanded_devices).items():
+            known.chain.needs_more()
         known.record, known.volume = record, volume
         return known
 

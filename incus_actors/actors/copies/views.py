@@ -114,7 +114,7 @@ def wanting(snapshot: Reader, storage: Mapping[str, StorageDriver]) -> Rows:
     for record in queries.all_of(snapshot):
         wanted = mode(record, server, pools.shared)
         if wanted != OFF or record.id in places:
-            refusal = tied(record, volumes.of(record)) or pools.refusal(record)
+            refusal = tied(record, volumes.of(record), shared=pools.shared(record)) or pools.refusal(record)
             every_ms = pools.every_ms(record)
             view = Covered(
                 title(record),

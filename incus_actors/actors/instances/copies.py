@@ -88,7 +88,7 @@ class SharedPools:
         if pool is None or not is_true(pool.config.get(SHARED)):
             return {}
         attached = AttachedVolumes(database).of(record)
-        if tied(record, attached):
+        if tied(record, attached, shared=True):
             return {}
         allowed = allowed_members(database, record.project)
         others = [one for one in heirs(database, pool.id, record.node_id) if one not in attached.taken]
@@ -146,11 +146,16 @@ def attached_volumes(db: Reader, storage: Mapping[str, StorageDriver]) -> Attach
     return AttachedVolumes(db, storage.keys() - able)
 
 
-def tied(record: InstanceRecord, attached: Attached) -> str:
-    """Return what keeps an instance, and what is `attached` to it, on its member, "" if nothing does."""
+def tied(record: InstanceRecord, attached: Attached, *, shared: bool = False) -> str:
+    """Return what keeps an instance, and what is `attached` to it, on its member, "" if nothing does. `shared`: its pool is, and then
+    nobody is asked whether he has its bridges."""
     if record.type != "container":
         return "Virtual machines have no copies yet"
-    return attached.hindrance or attached.uncopied or tie(without_volumes(record.expanded_devices), bridges_there=True)
+    return (
+        attached.hindrance
+        or attached.uncopied
+        or tie(without_volumes(record.expanded_devices), bridges_there=not shared)
+    )
 
 
 async def lacking_bridge(record: InstanceRecord) -> str:

@@ -125,7 +125,8 @@ class ApplyThread:
                     self._post(JobDone(item()))
                 else:
                     self._apply(item)
-                    self._checkpoint()
+                    if wal.checkpoint_is_due(self.applier.wal_bytes(), idle=self._queue.empty()):
+                        self._checkpoint()
             except Exception as exc:
                 # Whatever it is: no entry may be skipped, and nobody else would hear of a dead thread.
                 log.exception("applying stopped")
@@ -167,14 +168,14 @@ class ApplyThread:
                     raise
                 if attempt == 0:
                     self._post(ApplyTrouble("full", str(exc)))
+                    self._checkpoint()  # then the write-ahead log needs not grow
                 if self._stopping.wait(FULL_RETRY_S[min(attempt, len(FULL_RETRY_S) - 1)]):
                     return None
                 attempt += 1
 
     def _checkpoint(self) -> None:
-        if wal.checkpoint_is_due(self.applier.wal_bytes(), idle=self._queue.empty()):
-            try:
-                self.applier.checkpoint()
-            except sqlite3.Error as exc:
-                if not is_disk_full(exc):
-                    raise  # without space the write-ahead log just grows on; the next batch tries again
+        try:
+            self.applier.checkpoint()
+        except sqlite3.Error as exc:
+            if not is_disk_full(exc):
+                raise  # without space the write-ahead log just grows on; the next batch tries again

@@ -167,6 +167,7 @@ class LogThread:
                 if attempt == 0:
                     self._post(LogTrouble(writes[0].write_id, "full", str(exc)))
                     (self._store.directory / BALLAST_NAME).unlink(missing_ok=True)
+                    self._guarded(self._store.checkpoint)  # then the write-ahead log needs not grow
                 if self._stopping.wait(FULL_RETRY_S[min(attempt, len(FULL_RETRY_S) - 1)]):
                     return False
                 attempt += 1

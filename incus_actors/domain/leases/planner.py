@@ -143,8 +143,8 @@ class Planner(Struct):
             return self._once(now_ms, TakeBack(member, barred.losses))
         if wait_ms > barred.wait_ms:
             return [Bar(member, wait_ms)] if self._is_due(now_ms, member) else []
-        if not bound:
-            return []
+        if not bound:  # who has nothing bound, and isn't lost, doesn't ask any more
+            return [] if known.lost else self._once(now_ms, TakeBack(member, barred.losses))
         if not known.lost:
             return self._once(now_ms, Lose(member, barred.losses))
         given: list[Action] = []

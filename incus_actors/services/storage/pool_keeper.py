@@ -308,7 +308,7 @@ class PoolKeeper:
         """
         pool_id, forget = work.subject_id, UNDO in work.details
         if work.details.get(UNDO) == ALONE:
-            await commit(self._consensus, transactions.forget_pool(pool_id))
+            await commit_if_current(self._consensus, transactions.forget_pool(pool_id))  # unless it is made by now
             return
         if not await commit_if_current(self._consensus, transactions.undo_pool(pool_id, forget=forget)):
             _log.info("storage pool %d is not undone: it is made by now, or gone", pool_id)

@@ -243,9 +243,13 @@ def give_willingly(
 def give_up(
     instance_id: int, owner: int, target: int, epoch: int, token: str, volumes: Sequence[int] = ()
 ) -> Transaction:
-    """Return that the owner, who has killed the instance because its disk has failed, gives it to `target`, whose copy is current.
-    Conflicts MINE, TOKEN, "copy", "placement", "pool"."""
-    guards = (*_may_give(instance_id, owner, target, epoch, token), _is_current(instance_id, target))
+    """Return that the owner, who has killed the instance because its disk has failed, gives it to `target`, whose copy was current then: nothing
+    was written since, however old it is by now. Conflicts MINE, TOKEN, "copy", "placement", "pool"."""
+    whole = "SELECT COUNT(*) FROM ha_copies WHERE instance_id = ? AND node_id = ? AND state <> 'seeding'"
+    guards = (
+        *_may_give(instance_id, owner, target, epoch, token),
+        Guard(whole, (instance_id, target), ((1,),), "copy"),
+    )
     return Transaction(_give(instance_id, owner, target, epoch, volumes, came_from=owner), guards, _MOVED)
 
 

@@ -146,9 +146,9 @@ def end(
     """
     if not plan.operation:
         return _with(plan, Statement("DELETE FROM plans WHERE id = ?", (plan.id,)), transaction, term, frees=False)
-    nothing = ", ".join(f"{subject}_id = NULL" for subject in SUBJECTS)
+    nothing = f"{plan.subject}_id = NULL, " if plan.subject else ""  # an older schema lacks the columns of others
     told = Statement(
-        f"UPDATE plans SET {nothing}, node_id = NULL, parent_id = NULL, claim = '', step = ?, undoing = 0, details = '{{}}',"
+        f"UPDATE plans SET {nothing}node_id = NULL, parent_id = NULL, claim = '', step = ?, undoing = 0, details = '{{}}',"
         " error = ? WHERE id = ?",
         (ENDED, outcome, plan.id),
     )

@@ -21,6 +21,7 @@ class State(Applier):
     def __init__(self) -> None:
         self.position = Position()
         self.batches: list[list[int]] = []
+        self.checkpoints = 0
         self.errors: list[Exception] = []
         self.gate = threading.Event()
         self.gate.set()
@@ -34,6 +35,10 @@ class State(Applier):
 
     def wal_bytes(self) -> int:
         return 0
+
+    def checkpoint(self) -> int:
+        self.checkpoints += 1
+        return self.position.index
 
     def close(self) -> None:
         pass
@@ -110,6 +115,7 @@ def test_a_full_disk_pauses_and_skips_nothing() -> None:
     assert done.batch.position.index == 3
     rig.thread.stop()
     assert rig.applied() == [1, 2, 3]
+    assert rig.state.checkpoints == 1, "the write-ahead log is used again from its start"
 
 
 def test_a_damaged_file_is_told_apart() -> None:

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from incus_actors.domain.leases.leases import LeaseState, MemberStanding, Standing
-from incus_actors.domain.leases.planner import Bar, Planner
+from incus_actors.domain.leases.planner import Bar, Planner, TakeBack
 
 STATE = LeaseState({7: Standing(owner=2, current=frozenset({1}))}, {2: MemberStanding(longest_ms=1_000)})
 
@@ -18,3 +18,10 @@ def test_a_member_that_may_still_boot_keeps_its_instances_and_is_waited_for_afre
     assert look(60_100) == [], "it may have asked a moment ago"
     assert look(61_300) == []
     assert look(61_400) == [Bar(2, 1_261)]
+
+
+def test_a_barred_member_that_has_nothing_to_lose_any_more_is_taken_back() -> None:
+    planner, unbound = Planner(1), LeaseState(members=STATE.members)
+    planner.barred(Bar(2, 1_261), 0)
+    planner.sure(2, unbound)
+    assert planner.look(0, unbound, {}, lambda _i, _standing, _members: 1) == [TakeBack(2, 0)]

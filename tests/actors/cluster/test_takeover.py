@@ -113,7 +113,8 @@ async def test_an_instance_outlives_its_member(tmp_path: Path) -> None:
             asked.append(question)
             return ["default/c1"]
 
-        protections[everybody.index(leader)].hooks.add(Hook("mine", "gone", 1000), answer, lambda: None)
+        for one in protections:  # on a busy machine another one may lead by then
+            one.hooks.add(Hook("mine", "gone", 1000), answer, lambda: None)
         await leader.execute("DELETE FROM instances WHERE name = 'c2'")  # it has shown that it is bound, too
 
         await owner.server.stop()

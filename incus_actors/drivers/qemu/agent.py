@@ -32,7 +32,7 @@ if TYPE_CHECKING:
 
 SPARES: Final = 5  #: a command with separate streams: one request, four websockets
 IDLE_S: Final = 120.0  #: after that they are closed
-CONNECT_S: Final = 5.0
+CONNECT_S: Final = 15.0  #: a busy machine takes seconds for a handshake; one without an agent refuses at once
 ANSWER_S: Final = 15.0
 ANSWER_BYTES_MAX: Final = 4 << 20
 ANSWER_VALUES_MAX: Final = 50_000  #: nobody else is answered while they are read

@@ -325,9 +325,9 @@ def _devices(spec: InstanceSpec, place: Surroundings) -> Iterator[Element]:
     log = tag("log", file=spec.log_dir / "console.log", append="on")
     socket = tag("source", mode="bind", path=place.run / "console.sock")
     yield tag("serial", socket, log, tag("target", type="isa-serial", port=0), type="unix")
-    # The port says to the machine that there is an agent to start.
-    port = tag("source", mode="bind", path=place.run / "port.sock")
-    yield tag("channel", port, tag("target", type="virtio", name="org.linuxcontainers.incus"), type="unix")
+    # The port says to the machine that there is an agent to start. That writes to it, and would wait until somebody reads.
+    port = tag("source", path="/dev/null", append="on")
+    yield tag("channel", port, tag("target", type="virtio", name="org.linuxcontainers.incus"), type="file")
     yield tag("input", _at(1, 2), type="keyboard", bus="virtio")
     yield tag("input", _at(1, 3), type="tablet", bus="virtio")
     yield tag("graphics", tag("listen", type="socket", socket=place.run / "spice.sock"), type="spice")

@@ -6,12 +6,14 @@ connect again by itself: a connection that breaks is what it is there to notice.
 
 from __future__ import annotations
 
+import asyncio
 import socket
 import subprocess
 import threading
 import time
 from pathlib import Path
 
+from incus_actors.drivers.qemu.host import MachineHost
 from incus_actors.drivers.qemu.hypervisor import run_directory
 from incus_actors.drivers.qemu.running import process_of
 from incus_actors.testing.lab.cluster import LabCluster
@@ -23,6 +25,13 @@ SILENCE_S = 120.0
 LEDGER = "/root/ledger"
 #: Answers each line with what it reads back, when the disk has it
 _SERVICE = f"exec 3<{LEDGER}; while read N; do echo $N >>{LEDGER}; read M <&3; echo $M; done"
+
+
+def has_kvm() -> bool:
+    """Return whether the daemons of this host find that KVM works."""
+    host = MachineHost()
+    asyncio.run(host.look())
+    return host.accelerated
 
 
 def join_members(lab: LabCluster) -> str:

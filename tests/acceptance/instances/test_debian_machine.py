@@ -35,9 +35,12 @@ INSTALLER = """#!/bin/busybox sh
 B=/bin/busybox; $B mount -t devtmpfs dev /dev; $B mount -t proc proc /proc
 exec >/dev/console 2>&1
 while read -r M; do $B insmod /m/$M; done </m/order
-until [ -b /dev/sda ] && [ -b /dev/sr0 ]; do $B usleep 20000; done
+until [ -b /dev/sda ]; do $B usleep 20000; done
 if $B head -c 512 /dev/sda | $B grep -q FAT; then echo "runs from its disk"
-else $B mount -t iso9660 /dev/sr0 /new && $B cat /new/system.img >/dev/sda && $B sync && echo "has been installed"; fi
+else
+    until [ -e /new/system.img ]; do for D in /dev/sr*; do [ -e /new/system.img ] || { $B umount /new; $B mount -t iso9660 $D /new; }; done; done
+    $B cat /new/system.img >/dev/sda && $B sync && echo "has been installed"
+fi
 $B poweroff -f
 """
 GRUB = "linux /vmlinuz console=ttyS0 quiet no_timer_check\ninitrd /initrd\nboot\n"
@@ -124,7 +127,7 @@ def test_an_empty_machine_is_installed_from_a_cd_rom(lab, incus_on, image, tmp_p
         wait_for(lambda: incus("list", "-fcsv", "-cs", "e1") == "STOPPED\n", "its end", timeout_s=BOOT_S, every_s=2)
         return str(incus("console", "e1", "--show-log"))
 
-    incus("init", "e1", "--empty", "--vm", "--target", "m1", "-c", "limits.memory=256MiB", "-d", "root,size=64MiB")
+    incus("init", "e1", "--empty", "--vm", "--target", "m1", "-c", "limits.memory=512MiB", "-d", "root,size=64MiB")
     incus("storage", "volume", "import", "default", str(installer(image, tmp_path)), "cd", "--type=iso", "--target=m1")
 
     # without a boot loader it waits in its firmware, and says so

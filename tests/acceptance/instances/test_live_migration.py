@@ -25,6 +25,7 @@ from incus_actors.testing.lab.machines import (
     LEDGER,
     SEGMENT,
     LedgerClient,
+    has_kvm,
     helpers_of,
     join_members,
     qemu_of,
@@ -86,6 +87,7 @@ def world(incus_on: Callable[[LabMember], Any]) -> Iterator[World]:
         incus = incus_on(lab.members[2])
         for member in lab.members[:2]:
             incus_on(member)("config", "set", "virtual-machines.emulation=true")
+        incus("cluster", "set", "m3", "scheduler.instance=manual")  # where KVM works it could run them, too
         incus("image", "import", str(machine.metadata), str(machine.disk), "--alias", "vm")
         keys = [f"-c={key}={value}" for key, value in {**machine.config(), "migration.stateful": "true"}.items()]
         incus("init", "vm", "v1", "--vm", "--target", "m1", "-n", SEGMENT, "-d", "root,size=64MiB", *keys)
@@ -121,7 +123,7 @@ def test_an_evacuation_lets_it_run_on(world: World) -> None:
 
 def test_what_keeps_it_from_moving_is_told(world: World, tmp_path: Path) -> None:
     incus, (here, other) = world.incus, world.places()
-    assert "KVM" in incus.fails("move", "v1", "--target", "m3")
+    assert has_kvm() or "KVM" in incus.fails("move", "v1", "--target", "m3")
     assert "its name, project or configuration changes" in incus.fails("move", "v1", "v2", "--target", other.name)
     (tmp_path / "disk.img").write_bytes(bytes(1 << 20))
     incus("config", "device", "add", "v1", "more", "disk", f"source={tmp_path / 'disk.img'}")

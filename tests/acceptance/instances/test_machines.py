@@ -20,6 +20,7 @@ from cryptography.hazmat.primitives.serialization import load_der_public_key
 from incus_actors.drivers.qemu.hypervisor import run_directory
 from incus_actors.testing.images.tiny_machine import TinyMachine, tiny_machine
 from incus_actors.testing.lab.cluster import wait_for
+from incus_actors.testing.lab.machines import has_kvm
 
 pytestmark = [
     pytest.mark.timeout(600),
@@ -36,9 +37,10 @@ def machine() -> TinyMachine:
 def incus(cluster, incus_on, machine) -> Iterator:
     """The stock client at the second member; only the first one may run machines."""
     client, first = incus_on(cluster.members[1]), incus_on(cluster.members[0])
-    refused = client.fails("init", "v0", "--empty", "--vm")
-    assert 'Error: Instance type "virtual-machine" is not supported by any cluster member (on this one: ' in refused
-    assert "KVM" in first.fails("init", "v0", "--empty", "--vm", "--target", "m1")
+    if not has_kvm():
+        refused = client.fails("init", "v0", "--empty", "--vm")
+        assert 'Error: Instance type "virtual-machine" is not supported by any cluster member (on this one: ' in refused
+        assert "KVM" in first.fails("init", "v0", "--empty", "--vm", "--target", "m1")
     first("config", "set", "virtual-machines.emulation=true")
     client("image", "import", str(machine.metadata), str(machine.disk), "--alias", "vm")
     first("network", "create", "vmbr", "ipv4.address=10.99.7.1/24", "ipv6.address=none")
@@ -118,10 +120,11 @@ def check_refusals(incus, container_image: str) -> None:
 
 
 def test_a_machine_lives_like_a_container(incus, cluster, machine, image, tmp_path) -> None:
-    wait_for(lambda: incus.run("init", "empty", "--empty", "--vm").returncode == 0, "m1 says what it can")
+    here = ["--target=m1"] if has_kvm() else []  # else placement must find the only member that can
+    wait_for(lambda: incus.run("init", "empty", "--empty", "--vm", *here).returncode == 0, "m1 says what it can")
     check_refusals(incus, image)
     keys = [word for item in machine.config().items() for word in ("-c", "=".join(item))]
-    incus("init", "vm", "v1", "--vm", "-d", "root,size=64MiB", *keys, timeout=BOOT_S)
+    incus("init", "vm", "v1", "--vm", *here, "-d", "root,size=64MiB", *keys, timeout=BOOT_S)
     web = f"{cluster.members[0].address}:8080"
     incus("config", "device", "add", "v1", "eth0", "nic", "network=vmbr", "ipv4.address=10.99.7.7")
     leads = (f"listen=tcp:{web}", "connect=tcp:0.0.0.0:80", "nat=true")
@@ -175,7 +178,7 @@ def test_a_machine_lives_like_a_container(incus, cluster, machine, image, tmp_pa
     wait_for(lambda: not (run_directory(first.directory) / "libvirtd.pid").exists(), "no machine, no libvirtd")
 
     # a copy of the snapshot is another machine
-    incus("copy", "v1/s1", "v2")
+    incus("copy", "v1/s1", "v2", *here)
     for device in ("web", "eth0"):  # their address is the other one's
         incus("config", "device", "remove", "v2", device)
     incus("start", "v2", timeout=BOOT_S)

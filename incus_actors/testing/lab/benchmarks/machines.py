@@ -15,12 +15,19 @@ from concurrent.futures import ThreadPoolExecutor
 from itertools import pairwise
 from pathlib import Path
 
-from incus_actors.drivers.qemu.host import KEY, UNKNOWN
+from incus_actors.drivers.qemu.host import KEY
 from incus_actors.testing.images.tiny_machine import tiny_machine
 from incus_actors.testing.lab.benchmarks.everyday import Row, client, client_environment, daemon_pid, sample
-from incus_actors.testing.lab.client import RequestFailedError
 from incus_actors.testing.lab.cluster import LabCluster, wait_for
-from incus_actors.testing.lab.machines import LEDGER, SEGMENT, LedgerClient, helpers_of, join_members, serve_command
+from incus_actors.testing.lab.machines import (
+    LEDGER,
+    SEGMENT,
+    LedgerClient,
+    has_kvm,
+    helpers_of,
+    join_members,
+    serve_command,
+)
 from incus_actors.testing.lab.processes import LabMember
 
 BOOT_S = 200.0
@@ -35,7 +42,7 @@ class MachinesBench:
         self.rounds = rounds
         self.say = say
         self.rows: list[Row] = []
-        self._how = ""
+        self._kvm = has_kvm()
 
     def run(self) -> list[Row]:
         """Measure everything. Raises RuntimeError, also when a move has lost a write."""
@@ -45,7 +52,8 @@ class MachinesBench:
             cluster.form()
             cluster.wait_until_healthy()
             address = join_members(cluster)
-            kvm = self._with_kvm(cluster)
+            for member in cluster.members:
+                client(member, "config", "set", f"{KEY}=true")  # counts only without KVM
             client(one, "image", "import", str(machine.metadata), str(machine.disk), "--alias", "vm")
             keys = [f"-c={key}={value}" for key, value in {**machine.config(), "migration.stateful": "true"}.items()]
             sizes = []
@@ -55,7 +63,7 @@ class MachinesBench:
                 )
                 sizes.append(self._own_mib(one))
             self.add("10 more stopped machines", "MiB", [sizes[-1] - sizes[0]])
-            self._starts(one, 5.0 if kvm else 8.0, sizes[-1])
+            self._starts(one, 5.0 if self._kvm else 8.0, sizes[-1])
             self._moves(one, address)
         finally:
             cluster.destroy()
@@ -63,25 +71,9 @@ class MachinesBench:
 
     def add(self, what: str, unit: str, values: list[float], budget: float | None = None) -> None:
         """Keep and say one row."""
-        row = sample(f"{what} ({self._how})", "incus_actors", unit, values, budget)
+        row = sample(f"{what} ({'KVM' if self._kvm else 'emulated'})", "incus_actors", unit, values, budget)
         self.rows.append(row)
         self.say(f"{row.what}: p50 {row.p50:.2f} {unit}, p99 {row.p99:.2f} (n={row.samples})")
-
-    def _with_kvm(self, cluster: LabCluster) -> bool:
-        """Return whether KVM works; where it doesn't, the members may emulate."""
-        empty = {"name": "probe", "type": "virtual-machine", "source": {"type": "none"}}
-
-        def verdict() -> str:
-            try:
-                cluster.members[0].client.run("POST", "/1.0/instances?target=m1", empty)
-            except RequestFailedError as error:
-                return "" if UNKNOWN in str(error) else "emulated"
-            return "KVM"
-
-        self._how = str(wait_for(verdict, "a verdict about KVM"))
-        for member in cluster.members if self._how == "emulated" else ():
-            client(member, "config", "set", f"{KEY}=true")
-        return self._how == "KVM"
 
     def _own_mib(self, member: LabMember) -> float:
         """Return the memory of the daemon and of what it runs of ours beside machines; what they share counts once."""

@@ -11,7 +11,7 @@ import secrets
 from collections.abc import AsyncIterator, Callable, Mapping
 from contextlib import asynccontextmanager
 from typing import Any, Final
-from urllib.parse import quote, urlencode, urljoin
+from urllib.parse import quote, urlencode
 
 import msgspec
 from aiohttp import BodyPartReader, MultipartReader
@@ -22,7 +22,7 @@ from incus_actors.drivers.images.base import ImageFiles, Source
 from incus_actors.drivers.images.catalogues import Catalogues, below
 from incus_actors.drivers.images.pulled import Pulled
 from incus_actors.drivers.images.reading import ReadingRoom, Said
-from incus_actors.drivers.images.web import Way, Web, WebError
+from incus_actors.drivers.images.web import Way, Web, WebError, leads_to
 from incus_actors.drivers.storage.backup_files import plain_file
 from incus_actors.errors import BadRequestError, MemberError, NotFoundError
 from incus_actors.model import architectures
@@ -159,7 +159,9 @@ class RemoteImages:
         found = await self._object(origin, f"/1.0/images/{quote(wanted, safe='')}", said, secret=True)
         try:
             image = msgspec.convert(found, Image, strict=False)
-        except (msgspec.ValidationError, RecursionError) as error:
+            if image.architecture:
+                architectures.number_of(image.architecture)
+        except (msgspec.ValidationError, RecursionError, ValueError) as error:
             raise MemberError(f"Failed getting image: the server's answer is no image: {error}") from error
         return Offer(
             fingerprint=image.fingerprint,
@@ -265,7 +267,7 @@ class RemoteImages:
             raise MemberError("Missing Incus-Image-Hash header")
         if not address:
             raise MemberError("Missing Incus-Image-URL header")
-        return Offer(fingerprint.lower(), "container", "", 0, address=urljoin(origin.server, address))
+        return Offer(fingerprint.lower(), "container", "", 0, address=leads_to(origin.server, address))
 
 
 def answer_in(body: bytes) -> dict[str, Any]:

@@ -290,10 +290,22 @@ _REFUSED = "Certificate is restricted: images can be fetched from servers with p
 
 def _parts(url: str) -> SplitResult:
     """Return the parts of an address of a web server. Raises WebError for any other."""
-    parts = urlsplit(url)
+    try:
+        parts = urlsplit(url)
+        _port = parts.port
+    except ValueError as error:
+        raise WebError(f'Get "{url}": {error}') from None
     if parts.scheme not in ("http", "https") or not parts.hostname:
         raise WebError(f'Get "{url}": unsupported protocol scheme "{parts.scheme}"')
     return parts
+
+
+def leads_to(url: str, target: str) -> str:
+    """Return the address that the answer from `url` names. Raises WebError if that is none."""
+    try:
+        return urljoin(url, target)
+    except ValueError as error:
+        raise WebError(f'Get "{target}": {error}') from None
 
 
 class _Trail(Struct):
@@ -306,7 +318,7 @@ class _Trail(Struct):
         """Go on to where an answer leads. Raises WebError after too many, and if TLS would end there."""
         if self.redirects == REDIRECTS_MAX:
             raise WebError(f'Get "{self.url}": stopped after {REDIRECTS_MAX} redirects')
-        new = urljoin(self.url, target)
+        new = leads_to(self.url, target)
         if urlsplit(self.url).scheme == "https" and urlsplit(new).scheme != "https":
             raise WebError(f'Get "{self.url}": it leads to an address without TLS')
         self.url, self.redirects = new, self.redirects + 1

@@ -280,9 +280,9 @@ def normal_time(text: str) -> str:
         raise BadRequestError(f'parsing time "{text}" as "2006-01-02T15:04:05Z07:00": cannot parse "{text}"')
     try:
         moment = datetime.fromisoformat(f"{found[1]}{(found[2] or '.0')[:7]}{found[3].replace('Z', '+00:00')}")
-    except ValueError as error:
+        return rfc3339(moment)
+    except (ValueError, OverflowError) as error:
         raise BadRequestError(f'parsing time "{text}": {error}') from None
-    return rfc3339(moment)
 
 
 def editable(snapshot: SnapshotRow | Snapshot) -> object:

@@ -16,7 +16,7 @@ import pytest
 
 from incus_actors.drivers.images import web as module
 from incus_actors.drivers.images.names import PROJECT_THREADS
-from incus_actors.drivers.images.web import Proxies, Way, Web, WebError, is_public
+from incus_actors.drivers.images.web import Proxies, Way, Web, WebError, is_public, leads_to
 from incus_actors.errors import ForbiddenError
 from incus_actors.security.certificates import make_certificate
 from incus_actors.tasks import let_others, spawn
@@ -274,3 +274,9 @@ async def test_silent_name_servers_of_one_project_keep_no_other_waiting(monkeypa
         assert len(waiting) == PROJECT_THREADS
     finally:
         ended.set()
+
+
+@pytest.mark.parametrize("address", ["http://[", "http://a:99999/"])
+def test_what_is_no_address_is_refused(address: str) -> None:
+    with pytest.raises(WebError):
+        Web().hop(leads_to("http://server.example/", address), Way())

@@ -13,6 +13,7 @@ from incus_actors.drivers.storage.specs import PoolSpec, VolumeSpec
 from incus_actors.errors import BadRequestError, ConflictError, MemberError, NotFoundError, PreconditionFailedError
 from incus_actors.model.volumes import SnapshotPut, SnapshotsPost, VolumePut, VolumesPost
 from incus_actors.services.storage import snapshots as rules
+from incus_actors.services.storage.snapshots import normal_time
 from incus_actors.services.storage.volume_tools import VolumeAddress
 from incus_actors.state.transactions import volumes as transactions
 from incus_actors.state.transactions.plans import MADE, NewPlan, begin
@@ -246,3 +247,9 @@ async def test_a_volume_is_restored_and_changed_at_once(machine):
     shown = machine.volumes.life.get(V1)
     assert (data.read_text(), shown.config, shown.description) == ("one", {"user.x": "1"}, "d")
     assert machine.actions[-2:] == ["storage-volume-restored", "storage-volume-updated"]
+
+
+@pytest.mark.parametrize("text", ["9999-12-31T23:59:59-23:59", "0001-01-01T00:00:00+23:59"])
+def test_a_time_beyond_the_calendar_is_refused(text: str) -> None:
+    with pytest.raises(BadRequestError, match="parsing time"):
+        normal_time(text)

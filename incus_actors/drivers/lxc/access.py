@@ -39,7 +39,7 @@ async def open_files(
         except OSError as error:
             raise DriverError("The instance is stopping") from error
         given = [*owner_fields(own_users=own_users), *fields]
-        if group := host.files_memory(running):
+        if group := host.files_memory(spec):
             given.append(("group", str(group)))
         return await helpers.begin(spec.instance_dir, command, given, pidfd=running.init_pidfd)
     mapped = () if spec.privileged else (spec.idmap or idmap.default_idmap())

@@ -135,7 +135,7 @@ class LxcDriver:
 
     async def _start(self, spec: InstanceSpec) -> RunningContainer:
         items, given = await self._starter.configuration(spec)
-        with self._host.starting():
+        with self._host.starting(spec):
             pid = await self._starter.run(spec, items)
             running = self._adopt(spec, pid)
             if running is None:
@@ -389,6 +389,8 @@ class LxcDriver:
             if not running.ended.done():
                 return running  # also when init is gone: the monitor still tidies up, and starts no other (liblxc.POST_STOP_HOOK)
             self._running.pop(spec.instance_dir, None)
+        if spec.instance_dir in self._host.starts:
+            return None  # who starts it adopts it: of two that watch it, one would know of no stop
         if pid is None:
             pid = find_init(self._host.layout, self._host.group(spec))
         return self._adopt(spec, pid) if pid else None

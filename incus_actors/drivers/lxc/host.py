@@ -50,7 +50,7 @@ class LxcHost:
         self.parent = f"incus-actors-{self.lxc_path.name}"  # several daemons on one machine must not meet
         self.layout = cgroups.detect()
         self.owners = RootfsOwners()
-        self._starts = 0
+        self.starts: list[Path] = []  #: the directories of the instances that start just now
 
     def group(self, spec: InstanceSpec) -> str:
         """Return the control group of an instance's processes: within that of its lease, if it is under one."""
@@ -134,19 +134,19 @@ class LxcHost:
                     running.still = False  # also if we are cancelled here
 
     @contextlib.contextmanager
-    def starting(self) -> Iterator[None]:
+    def starting(self, spec: InstanceSpec) -> Iterator[None]:
         """Make what instances share, and keep it while one of them starts: the end of another must not remove it."""
-        self._starts += 1
+        self.starts.append(spec.instance_dir)
         try:
             self.lxc_path.mkdir(mode=0o711, parents=True, exist_ok=True)
             self.lxc_path.chmod(0o711)  # as liblxc makes it, root of an unprivileged instance could not pass
             yield
         finally:
-            self._starts -= 1
+            self.starts.remove(spec.instance_dir)
 
     def remove_empty(self) -> None:
         """Remove what the last instance leaves: the parent group and liblxc's directories, if empty."""
-        if self._starts:
+        if self.starts:
             return
         for group in (f"{self.parent}/pivot", self.parent):
             cgroups.remove_if_empty(self.layout, group)
@@ -199,20 +199,20 @@ class LxcHost:
                 except OSError as error:
                     raise DriverError(f"Failed to change {name} of {spec.name}: {error.strerror}") from error
 
-    def files_memory(self, running: RunningContainer) -> Path | None:
+    def files_memory(self, spec: InstanceSpec) -> Path | None:
         """Return the file by which a helper at a container's files enters a group that has as much memory as the container: what it writes
         into a tmpfs there is charged to the writer. None if that isn't in a restricted project, or has no limit. Raises DriverError."""
-        group = files_group(self.parent, running.spec)
+        group = files_group(self.parent, spec)
         directory = self.layout.directory("memory", group)
-        limit = cgroups.counters(self.layout, running.group).memory_limit_bytes
-        if directory is None or not limit or not running.spec.restricted:
+        limit = cgroups.counters(self.layout, self.group(spec)).memory_limit_bytes
+        if directory is None or not limit or not spec.restricted:
             return None
         try:
             directory.mkdir(exist_ok=True)
             if not cgroups.counters(self.layout, group).memory_limit_bytes:  # it is new
                 (directory / self._memory_limit).write_text(str(limit))
         except OSError as error:
-            raise DriverError(f"The memory for the files of {running.spec.name} can't be limited: {error}") from error
+            raise DriverError(f"The memory for the files of {spec.name} can't be limited: {error}") from error
         return directory / "cgroup.procs"
 
     async def write_limits(self, running: RunningContainer, files: Mapping[str, str]) -> None:

@@ -212,6 +212,23 @@ async def test_a_reboot_from_inside_is_no_end(lxc_machine: Machine) -> None:
     assert code == 0
 
 
+async def test_who_looks_while_it_starts_does_not_watch_it_a_second_time(lxc_machine: Machine, monkeypatch) -> None:
+    """The second one knew of no stop: it started the container again, also one that was being deleted or moved."""
+    driver = lxc_machine.driver
+    spec = await lxc_machine.create("g1-looked")
+    run, adopt, adopted = driver._starter.run, driver._adopt, []
+
+    async def run_and_look(*arguments):
+        pid = await run(*arguments)
+        driver.status(spec)
+        return pid
+
+    monkeypatch.setattr(driver._starter, "run", run_and_look)
+    monkeypatch.setattr(driver, "_adopt", lambda *arguments: adopted.append(arguments) or adopt(*arguments))
+    assert (await driver.start(spec)).status is RunStatus.RUNNING
+    assert len(adopted) == 1
+
+
 async def test_a_reboot_while_no_daemon_is_there(lxc_machine: Machine) -> None:
     spec = await lxc_machine.create("g1-reboot2")
     first = await lxc_machine.driver.start(spec)

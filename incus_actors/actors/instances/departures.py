@@ -10,6 +10,8 @@ import asyncio
 import contextlib
 import logging
 import os
+import shutil
+import tempfile
 from collections.abc import AsyncGenerator, Awaitable, Callable, Sequence
 from pathlib import Path
 from typing import Final
@@ -60,6 +62,7 @@ class Departure(Struct):
     _began: float = 0.0  #: when that was
     _bytes: int = 0  #: how much is in it
     _over: bool = False
+    _notes: Path | None = None  #: of what this very departure has sent
 
     async def stream(self, forms: Sequence[str]) -> AsyncGenerator[bytes, None]:
         """Yield everything in the best of `forms`. Raises BadRequestError, DriverError."""
@@ -136,9 +139,10 @@ class Departure(Struct):
                 async for chunk in chunks:
                     yield chunk
             return
-        self.work.mkdir(mode=0o700, parents=True, exist_ok=True)
+        if self._notes is None:
+            self._notes = await asyncio.to_thread(_fresh_notes, self.work)
         async with driver.readable(self.volume, "") as path:
-            files = self._without_disk(path) if self.mirrored else changes_of(path, self.work, still=not item)
+            files = self._without_disk(path) if self.mirrored else changes_of(path, self._notes, still=not item)
             async with contextlib.aclosing(files) as chunks:
                 while (piece := await self._next_of(chunks)) is not None:
                     yield piece
@@ -163,6 +167,14 @@ class Departure(Struct):
 
     async def _ask(self, message: object) -> None:
         await self.system.ref(STORAGE_PATH).ask(message, deadline_s=WORK_S)
+
+
+def _fresh_notes(work: Path) -> Path:
+    """Return an empty directory. With the notes of a move that failed, only what has changed since would be sent. Raises OSError."""
+    work.mkdir(mode=0o700, parents=True, exist_ok=True)
+    for old in work.iterdir():
+        shutil.rmtree(old, ignore_errors=True)  # what stays is never read
+    return Path(tempfile.mkdtemp(dir=work))
 
 
 async def forget_moments(host: Host, system: ActorSystem, volume: VolumeSpec) -> None:

@@ -40,3 +40,19 @@ async def test_who_holds_a_directory_does_not_keep_the_others_from_leaving(
     assert await anext(chunks) == b"begin"
     with pytest.raises(DriverError, match="it may hold a directory"):
         await anext(chunks)
+
+
+async def test_a_move_after_one_that_failed_sends_everything_again(tmp_path: Path) -> None:
+    """It went on from the notes of the first: the new place got only what had changed since, and the old one was removed."""
+    (tmp_path / "volume").mkdir()
+    (tmp_path / "volume/old").write_text("precious")
+
+    @contextlib.asynccontextmanager
+    async def readable(_volume: VolumeSpec, _snapshot: str) -> AsyncIterator[Path]:
+        yield tmp_path / "volume"
+
+    host: Any = SimpleNamespace(storage={"dir": SimpleNamespace(readable=readable, stream_formats=(TAR,))})
+    volume = VolumeSpec(PoolSpec("local"), "c1")
+    for _ in range(2):
+        leaving = Departure(host, host, volume, [], None, tmp_path / "notes", lambda _size: None)
+        assert b"precious" in b"".join([chunk async for chunk in leaving.stream([TAR])])

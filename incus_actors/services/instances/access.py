@@ -11,14 +11,14 @@ import asyncio
 import contextlib
 import os
 import re
-from collections.abc import AsyncIterator, Sequence
+from collections.abc import AsyncIterator, Iterator, Sequence
 from contextlib import asynccontextmanager
 from pathlib import Path
 from typing import Any, Final
 
 from msgspec import Struct
 
-from incus_actors.actors.host import Host, source_of
+from incus_actors.actors.host import Host, check_free, source_of
 from incus_actors.actors.instances.old_output import EXEC_OUTPUT
 from incus_actors.drivers import file_access
 from incus_actors.drivers.base import ConsoleSession, RunStatus
@@ -32,6 +32,9 @@ from incus_actors.model.instances import InstanceConsolePost
 from incus_actors.services.instances.helpers import InstanceHelpers
 from incus_actors.services.instances.instances import InstanceService
 from incus_actors.services.urls import url_of
+from incus_actors.state.queries import plans as plan_queries
+from incus_actors.state.queries.instances import InstanceRecord
+from incus_actors.state.transactions.plans import TOPIC as PLANS
 
 CONSOLE_LOG: Final = "console.log"
 OUTPUTS_TOGETHER: Final = 256  #: each may write this part of what is left before all files are looked at again
@@ -74,15 +77,35 @@ class AccessService:
     ) -> AsyncIterator[FileHelper]:
         """Give a helper at the instance's files for the length of the block. Raises DriverError, BadRequestError."""
         with self._helpers.one(project, name):
-            helper = await self._open(project, name, command, fields)
+            pool = self._host.volume_of(self._instances.record(project, name)).pool.name
+            async with self._instances.mounted(project, name) as record:
+                helper = await self._host.driver.files(self._host.spec(record), command, fields)
             try:
-                yield helper
+                with contextlib.nullcontext() if command == "get" else self._while_it_stays(record, pool, helper):
+                    yield helper
             finally:
                 await helper.close()
 
-    async def _open(self, project: str, name: str, command: Command, fields: Sequence[Field]) -> FileHelper:
-        async with self._instances.mounted(project, name) as record:
-            return await self._host.driver.files(self._host.spec(record), command, fields)
+    @contextlib.contextmanager
+    def _while_it_stays(self, record: InstanceRecord, pool: str, helper: FileHelper) -> Iterator[None]:
+        """End a helper that writes as soon as the stopped instance begins to move: what it wrote from then on would be left behind. Those
+        of a running one end with its stop. Raises BadRequestError, NotFoundError if it moves already, or has left `pool` or this member."""
+        host = self._host
+
+        def is_leaving() -> bool:
+            plan = plan_queries.about(host.database(), "instance", record.id)
+            return plan is not None and plan.kind == "instance.move" and host.status(record) is RunStatus.STOPPED
+
+        def applied(_index: int, topics: frozenset[str]) -> None:
+            if PLANS in topics and is_leaving():
+                helper.kill()
+
+        check_free(host.volume_of(host.record(record.id)).pool.name != pool or is_leaving(), "migrate")
+        unsubscribe = host.consensus().subscribe_applied(applied)
+        try:
+            yield
+        finally:
+            unsubscribe()
 
     @asynccontextmanager
     async def read_file(

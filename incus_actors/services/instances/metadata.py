@@ -15,6 +15,7 @@ from weakref import WeakValueDictionary
 import msgspec
 
 from incus_actors.actors.host import Host
+from incus_actors.actors.instances.snapshot_plans import check_no_plan
 from incus_actors.consensus.commit import Expect
 from incus_actors.drivers.images import metadata as files
 from incus_actors.errors import MemberError
@@ -66,6 +67,13 @@ class MetadataService:
         async with self._instances.mounted(*instance) as record:
             return await asyncio.to_thread(work, self._host.volume_path(self._host.volume_of(record)))
 
+    async def _write(self, instance: tuple[str, str], work: Callable[[Path], object]) -> None:
+        """Raises BadRequestError while the instance moves, also if that has begun meanwhile: the change may have been left behind."""
+        instance_id = self._instances.record(*instance).id
+        check_no_plan(self._host, instance_id)
+        await self._at(instance, work)
+        check_no_plan(self._host, instance_id)
+
     def _tell(self, action: str, instance: tuple[str, str], caller: Caller | None, **context: Any) -> None:
         project, name = instance
         path = ("metadata", "templates") if "template" in action else ("metadata",)
@@ -103,7 +111,7 @@ class MetadataService:
             if expect is not None:
                 expect(old)
             new = msgspec.to_builtins(wanted(old))
-            await self._at(instance, lambda volume: files.write_metadata(volume, new))
+            await self._write(instance, lambda volume: files.write_metadata(volume, new))
         self._tell("instance-metadata-updated", instance, caller)
 
     async def patch(
@@ -129,12 +137,12 @@ class MetadataService:
         self, instance: tuple[str, str], name: str, content: bytes, caller: Caller | None = None
     ) -> None:
         """Make or replace one. Raises MemberError "Invalid template filename"."""
-        await self._at(instance, lambda volume: files.write_template(volume, name, content))
+        await self._write(instance, lambda volume: files.write_template(volume, name, content))
         self._tell("instance-metadata-template-created", instance, caller, path=name)
 
     async def delete_template(self, instance: tuple[str, str], name: str, caller: Caller | None = None) -> None:
         """Remove one. Raises NotFoundError."""
-        await self._at(instance, lambda volume: files.delete_template(volume, name))
+        await self._write(instance, lambda volume: files.delete_template(volume, name))
         self._tell("instance-metadata-template-deleted", instance, caller, path=name)
 
 

@@ -8,6 +8,7 @@ import os
 import pytest
 from instance_kit import ignore, served, until
 
+from incus_actors.actors.instances.arrivals import ArrivalsActor
 from incus_actors.drivers.base import DriverError, RunStatus
 from incus_actors.drivers.storage import backup_files
 from incus_actors.errors import ApiError, OutcomeUnknownError
@@ -87,6 +88,33 @@ async def test_one_that_is_cancelled_stays_and_leaves_nothing_there(pair):
     assert (location(first), first.driver.running) == (1, {"c1": RunStatus.RUNNING})
     await settled(first, second)
     assert not second.volume("c1").exists()
+
+
+async def test_nothing_is_accepted_for_files_that_have_been_read_already(pair, monkeypatch):
+    """What was pushed into a stopped instance while it moved was left behind."""
+    first, second = pair
+    await first.create("c1")
+    reached, go_on = asyncio.Event(), asyncio.Event()
+
+    async def held(*arguments):
+        reached.set()
+        await go_on.wait()
+        return await take_in(*arguments)
+
+    take_in = ArrivalsActor._take_in
+    monkeypatch.setattr(ArrivalsActor, "_take_in", held)
+    moves = first.instances.moves
+    async with served(first) as api, first.instances.access.files("default", "c1", "sftp") as session:
+        await session.ask()
+        moving = spawn(moves.move(moves.to_member(1, 2), ignore), name="move")
+        await reached.wait()
+        assert await asyncio.wait_for(session.reader.read(), 30) == b"", "who was at its files is there no more"
+        for path in ("files?path=/etc/new", "metadata/templates?path=new"):
+            status, text = await api("POST", f"{ONE}/{path}", b"late")
+            assert (status, 'busy running a "migrate" operation' in str(text)) == (400, True)
+        go_on.set()
+        await moving
+    await settled(first, second)
 
 
 async def test_one_that_only_starts_at_its_new_place_can_not_be_cancelled(pair):

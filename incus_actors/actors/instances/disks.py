@@ -54,6 +54,8 @@ def _row(host: Host, project: str, device: Mapping[str, str]) -> VolumeRow:
     )
     if not found or found[0].phase.startswith(("creating", "deleting")):
         raise BadRequestError("Failed loading custom volume: Storage volume not found")
+    if found[0].id in host.leaving_volumes:
+        raise BadRequestError("Failed loading custom volume: It is being moved")
     return found[0]
 
 

@@ -210,8 +210,17 @@ class VolumeCopyService:
             ),
         )
         pool, project = post.pool or address.pool, post.project or address.project
-        await self.copy(pool, project, target, report, caller, instead_of=row.id)
-        step = renaming(tools.host, row, post.name)
-        await tools.commit(transactions.repoint(step, pool))
-        with contextlib.suppress(NotFoundError):
-            await self._volumes.delete(replace(address, member_id=tools.host.member_id()), caller)
+        here = replace(address, member_id=tools.host.member_id())
+        if row.id in tools.host.leaving_volumes:
+            raise BadRequestError("The storage volume is being moved already")
+        tools.host.leaving_volumes.add(row.id)  # what an instance wrote from now on would be left behind
+        try:
+            await self.copy(pool, project, target, report, caller, instead_of=row.id)
+            if tools.running_users(row):  # its start was under way
+                await self._volumes.delete(replace(here, pool=pool, project=project, name=post.name), caller)
+                raise MemberError("Volume is still in use by running instances")
+            await tools.commit(transactions.repoint(renaming(tools.host, row, post.name), pool))
+            with contextlib.suppress(NotFoundError):
+                await self._volumes.delete(here, caller)
+        finally:
+            tools.host.leaving_volumes.discard(row.id)

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import contextlib
 import os
 from contextlib import asynccontextmanager
 
@@ -199,6 +200,29 @@ async def test_a_move_takes_the_disks_along(machine):
     device = machine.instances.life.get("default", "c1").devices["data"]
     assert (device["pool"], device["source"]) == ("other", "v9")
     assert machine.volumes.life.get(at("v9", "other")).used_by == ["/1.0/instances/c1"]
+
+
+@pytest.mark.parametrize("was_starting", [False, True])
+async def test_no_instance_writes_into_a_volume_that_moves(machine, monkeypatch, was_starting):
+    """What it wrote after the copy was removed with the original."""
+    await machine.add_image()
+    await machine.create("c1", devices={"data": {"type": "disk", "pool": "local", "source": "v1", "path": "/mnt"}})
+    copies, copy = machine.volumes.copies, machine.volumes.copies.copy
+
+    async def copy_and_start(*arguments, **named):
+        await copy(*arguments, **named)
+        with pytest.raises(BadRequestError, match="being moved"):
+            machine.host.spec(machine.instances.life.record("default", "c1"))
+        if was_starting:
+            machine.driver.running["c1"] = RunStatus.RUNNING
+
+    monkeypatch.setattr(copies, "copy", copy_and_start)
+    with pytest.raises(MemberError, match="still in use") if was_starting else contextlib.nullcontext():
+        await copies.move(at("v1"), VolumePost(name="v9", pool="other"), ignore)
+    assert (files(machine, "local/custom"), files(machine, "other/custom")) == (
+        (["default_v1"], []) if was_starting else ([], ["default_v9"])
+    )
+    machine.host.spec(machine.instances.life.record("default", "c1"))
 
 
 async def test_between_projects(machine):

@@ -19,6 +19,7 @@ _NOT_RUNNING, _STATELESS = 0, 2
 _NS_PER_S: Final = 10**9
 _OURS: Final = 1000
 _MESSAGE_BYTES_MAX: Final = 16 << 20
+_SNAPSHOTS_MAX: Final = 5000  #: each is looked at on the event loop
 _FIELDS_MAX: Final = 100_000  #: thousands of snapshots; a field of two bytes costs as much as a long one
 
 Value = int | bytes
@@ -159,6 +160,8 @@ class Header(Struct, frozen=True):
         told = (OfferedSnapshot.read(value, counted) for number, value in fields if number == 5)
         offered = {one.name: one for one in told}
         names = [_text(value) for number, value in fields if number == 4]
+        if len(names) > _SNAPSHOTS_MAX:
+            raise ValueError(f"it names more than {_SNAPSHOTS_MAX} snapshots")
         return cls(
             form=numbers.get(1, RSYNC),
             snapshots=tuple(offered.get(name, OfferedSnapshot(name, 0)) for name in names),

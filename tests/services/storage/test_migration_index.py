@@ -46,6 +46,8 @@ async def test_an_offer_costs_little_and_none_of_the_threads_that_others_need() 
             assert await migration._header(Says(honest.encode())) == honest
             with pytest.raises(MemberError, match="too many fields"):
                 await migration._header(Says(hostile))
+            with pytest.raises(MemberError, match="more than 5000 snapshots"):
+                await migration._header(Says(encode([(4, b"a")] * 5001)))
     finally:
         ended.set()
         await taken

@@ -11,16 +11,19 @@ import socket
 import subprocess
 import threading
 import time
+from collections.abc import Callable
 from pathlib import Path
 
+from incus_actors.drivers.qemu.agent import MISSING
 from incus_actors.drivers.qemu.host import MachineHost
 from incus_actors.drivers.qemu.hypervisor import run_directory
 from incus_actors.drivers.qemu.running import process_of
-from incus_actors.testing.lab.cluster import LabCluster
+from incus_actors.testing.lab.cluster import LabCluster, wait_for
 from incus_actors.testing.lab.processes import LabMember
 
 SEGMENT = "lan0"  #: a network whose bridges are all joined
 PORT = 7
+BOOT_S = 200.0  #: emulated, beside whatever else runs
 SILENCE_S = 120.0
 LEDGER = "/root/ledger"
 #: Answers each line with what it reads back, when the disk has it
@@ -58,6 +61,22 @@ def serve_command(address: str) -> str:
         f" setsid nc -l -p {PORT} -e sh -c '{_SERVICE}' </dev/null >/dev/null 2>&1 &"
         " until netstat -ltn | grep -q :7; do usleep 10000; done"
     )
+
+
+def said(run: Callable[..., subprocess.CompletedProcess[str]], name: str, command: str) -> str:
+    """Return what a shell command in a machine writes, once its agent answers; `run`: the stock client. Raises RuntimeError, TimeoutError.
+
+    An agent that has answered may fail to the next time: on an overloaded host it gives a command up whose connections take seconds.
+    """
+
+    def attempt() -> subprocess.CompletedProcess[str] | None:
+        done = run("exec", name, "--", "sh", "-c", command)
+        return None if MISSING in done.stderr else done
+
+    done = wait_for(attempt, f"the agent of {name}", timeout_s=BOOT_S, every_s=0.3)
+    if done.returncode:
+        raise RuntimeError(f"{command}: {done.stderr}")
+    return str(done.stdout)
 
 
 def qemu_of(member: LabMember, name: str) -> int:

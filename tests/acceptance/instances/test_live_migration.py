@@ -29,6 +29,7 @@ from incus_actors.testing.lab.machines import (
     helpers_of,
     join_members,
     qemu_of,
+    said,
     serve_command,
 )
 from incus_actors.testing.lab.processes import LabMember
@@ -52,7 +53,7 @@ class World:
         return (m1, m2) if self.incus("list", "-f", "csv", "-c", "L", "v1") == "m1\n" else (m2, m1)
 
     def inside(self, command: str) -> str:
-        return inside(self.incus, command)
+        return said(self.incus.run, "v1", command)
 
     def settled(self) -> LabMember:
         """Return where the machine is, when nothing is unfinished: it is there only, and is the one that the client has always talked to."""
@@ -68,12 +69,6 @@ class World:
         self.client.gap_s()
         assert self.inside("cat /tmp/boot") == "first\n"
         return here
-
-
-def inside(incus: Any, command: str) -> str:
-    """Return what a command writes, once the agent answers."""
-    wait_for(lambda: incus.run("exec", "v1", "--", "true").returncode == 0, "its agent", timeout_s=BOOT_S, every_s=0.3)
-    return str(incus("exec", "v1", "--", "sh", "-c", command))
 
 
 @pytest.fixture(scope="module")
@@ -93,7 +88,7 @@ def world(incus_on: Callable[[LabMember], Any]) -> Iterator[World]:
         incus("init", "vm", "v1", "--vm", "--target", "m1", "-n", SEGMENT, "-d", "root,size=64MiB", *keys)
         incus("config", "device", "add", "v1", "tpm", "tpm")
         incus("start", "v1", timeout=BOOT_S)
-        inside(incus, f"echo first >/tmp/boot; {serve_command(address)}")
+        said(incus.run, "v1", f"echo first >/tmp/boot; {serve_command(address)}")
         client = LedgerClient(address)
         try:
             yield World(mortals, incus, client)

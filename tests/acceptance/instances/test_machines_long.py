@@ -13,7 +13,7 @@ from zfs_kit import answering
 from incus_actors.drivers.qemu.hypervisor import run_directory
 from incus_actors.testing.images.tiny_machine import tiny_machine
 from incus_actors.testing.lab.cluster import LabCluster, wait_for
-from incus_actors.testing.lab.machines import SEGMENT, LedgerClient, join_members, qemu_of, serve_command
+from incus_actors.testing.lab.machines import SEGMENT, LedgerClient, join_members, qemu_of, said, serve_command
 
 pytestmark = [
     pytest.mark.may_skip,
@@ -42,11 +42,6 @@ def two_members(incus_on) -> Iterator[Mortals]:
         lab.destroy()
 
 
-def said(incus, name: str, command: str) -> str:
-    wait_for(lambda: incus.run("exec", name, "--", "true").returncode == 0, "its agent", timeout_s=BOOT_S, every_s=0.5)
-    return str(incus("exec", name, "--", "sh", "-c", command))
-
-
 @pytest.mark.parametrize("driver", ["btrfs", "zfs"])
 def test_snapshots_and_a_live_move_in_pools_that_keep_moments(incus_on, tmp_path, driver: str) -> None:
     with answering(tmp_path) if driver == "zfs" else contextlib.nullcontext(), two_members(incus_on) as mortals:
@@ -56,13 +51,13 @@ def test_snapshots_and_a_live_move_in_pools_that_keep_moments(incus_on, tmp_path
             incus("storage", "create", "p", driver, "--target", member.name, "size=500MiB", *name)
         incus("storage", "create", "p", driver)
         incus("launch", "vm", "v1", "--vm", "--target=m1", "-s=p", *KEYS, timeout=BOOT_S)
-        said(incus, "v1", "echo before >/root/x; sync; echo first >/tmp/boot")
+        said(incus.run, "v1", "echo before >/root/x; sync; echo first >/tmp/boot")
         incus("snapshot", "create", "v1", "s1")
-        said(incus, "v1", "echo after >/root/x; sync")
+        said(incus.run, "v1", "echo after >/root/x; sync")
         incus("move", "v1", "--target=m2", timeout=BOOT_S)
-        assert said(incus, "v1", "echo 3 >/proc/sys/vm/drop_caches; cat /root/x /tmp/boot") == "after\nfirst\n"
+        assert said(incus.run, "v1", "echo 3 >/proc/sys/vm/drop_caches; cat /root/x /tmp/boot") == "after\nfirst\n"
         incus("snapshot", "restore", "v1", "s1", timeout=BOOT_S)
-        assert said(incus, "v1", "cat /root/x") == "before\n"
+        assert said(incus.run, "v1", "cat /root/x") == "before\n"
         incus("delete", "-f", "v1")
         incus("storage", "delete", "p")
 
@@ -73,7 +68,7 @@ def test_a_macvlan_nic_is_reached_from_the_network(incus_on) -> None:
         incus("init", "vm", "v1", "--vm", "--target=m1", *KEYS)
         incus("config", "device", "add", "v1", "eth0", "nic", "nictype=macvlan", "parent=eth0")
         incus("start", "v1", timeout=BOOT_S)
-        said(incus, "v1", serve_command(address))
+        said(incus.run, "v1", serve_command(address))
         client = LedgerClient(address)
         client.gap_s()
         assert client.close().startswith("1\n2\n")

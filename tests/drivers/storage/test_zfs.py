@@ -339,6 +339,16 @@ async def test_leftovers_of_a_crash_are_removed(driver, pool):
     assert datasets(pool) == []
 
 
+async def test_a_volume_is_deleted_though_another_mount_namespace_has_it(driver, pool):
+    volume = custom(pool, "v")
+    await driver.create_volume(volume)
+    command = ["unshare", "--mount", "sh", "-c", "echo; read end"]
+    with subprocess.Popen(command, stdin=subprocess.PIPE, stdout=subprocess.PIPE) as other:
+        other.stdout.readline()
+        await driver.delete_volume(volume)
+    assert datasets(pool) == []
+
+
 async def test_twenty_cycles_leak_nothing(driver, pool, tmp_path):
     before = mounts_naming(str(tmp_path)), sorted(tmp_path.rglob("*"))
     for cycle in range(20):

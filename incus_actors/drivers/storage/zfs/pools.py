@@ -260,14 +260,17 @@ class ZfsPools(MountedPools):
             if tools.is_missing(error):  # what a broken `zfs receive` leaves goes by itself, a moment later
                 return
             raise
+        if path.is_absolute():
+            # First: a mount namespace that was made meanwhile has it mounted still, and keeps it busy until the directory goes.
+            self._remove_mountpoint(path)
         try:
             await tools.when_free("zfs", "destroy", "-r", dataset)
         except BaseException:
             if path.is_absolute():
+                with contextlib.suppress(OSError):
+                    path.mkdir(mode=0o700)
                 await commands.run_quietly("zfs", "mount", dataset)
             raise
-        if path.is_absolute():
-            self._remove_mountpoint(path)
         if "/deleted/" in origin:  # an image that only waited for its last clone to go
             await commands.run_quietly("zfs", "destroy", "-r", origin.partition("@")[0])
 

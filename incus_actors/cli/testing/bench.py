@@ -161,19 +161,20 @@ def storage(rounds: int, real: bool, json_file: Path | None) -> None:
 
 @bench.command()
 @click.option("--rounds", default=5, show_default=True, help="How often each thing is done.")
+@click.option("--driver", type=click.Choice(["btrfs", "zfs"]), default="btrfs", show_default=True, help="Of the pool.")
 @click.option("--real/--no-real", default=True, help="Measure real Incus too, where it is installed.")
 @click.option("--json", "json_file", type=click.Path(path_type=Path), default=None, help="Result file.")
-def moves(rounds: int, real: bool, json_file: Path | None) -> None:
+def moves(rounds: int, driver: str, real: bool, json_file: Path | None) -> None:
     """For how long running containers stand still when they move, or their member is evacuated."""
     if os.geteuid() != 0:
         raise click.ClickException("the benchmark makes network namespaces and pools: run it as root")
     from incus_actors.testing.lab.benchmarks.failover_benchmark import real_incus_missing
     from incus_actors.testing.lab.benchmarks.moves import MovesBench
 
-    rows = MovesBench("incus_actors", rounds=rounds, say=_say).run()
+    rows = MovesBench("incus_actors", rounds=rounds, driver=driver, say=_say).run()
     missing = real_incus_missing() if real else "asked not to"
     if not missing:
-        rows += MovesBench("Incus", rounds=min(rounds, 2), say=_say).run()
+        rows += MovesBench("Incus", rounds=min(rounds, 2), driver=driver, say=_say).run()
     _report("moves", rows, missing, json_file)
 
 

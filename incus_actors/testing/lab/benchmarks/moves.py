@@ -29,9 +29,10 @@ while :; do read now rest </proc/uptime; echo $now >>/root/beats; read -t 0.01 w
 class MovesBench:
     """All rows of one product on one fresh cluster of three."""
 
-    def __init__(self, product: str, *, rounds: int, say: Callable[[str], None]) -> None:
+    def __init__(self, product: str, *, rounds: int, driver: str, say: Callable[[str], None]) -> None:
         self.product = product
         self.rounds = rounds
+        self.driver = driver
         self.say = say
         self.rows: list[Row] = []
 
@@ -57,6 +58,9 @@ class MovesBench:
                 subprocess.run(
                     ["incus", "delete", "-f", name], env=client_environment(one), capture_output=True, check=False
                 )
+            if self.driver == "zfs":  # a zpool outlives its daemon
+                for command in (("image", "delete", IMAGE), ("storage", "delete", "fast")):
+                    subprocess.run(["incus", *command], env=client_environment(one), capture_output=True, check=False)
             cluster.destroy()
         return self.rows
 
@@ -70,9 +74,12 @@ class MovesBench:
         one = cluster.members[0]
         with tiny_image() as image:
             client(one, "image", "import", str(image), "--alias", IMAGE)
+        assert cluster.network is not None
         for member in cluster.members:
-            client(one, "storage", "create", "fast", "btrfs", "size=1GiB", "--target", member.name)
-        client(one, "storage", "create", "fast", "btrfs")
+            # All are on one machine, whose zpools have one list of names.
+            own = (f"zfs.pool_name={cluster.network.prefix}{member.name}",) if self.driver == "zfs" else ()
+            client(one, "storage", "create", "fast", self.driver, "size=1GiB", *own, "--target", member.name)
+        client(one, "storage", "create", "fast", self.driver)
 
     def _launch(self, one: LabMember, name: str, where: str) -> None:
         client(one, "launch", IMAGE, name, "-s", "fast", "--target", where)

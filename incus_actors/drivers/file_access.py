@@ -58,19 +58,27 @@ class NewFile(Struct, frozen=True):
 class FileHelper:
     """One helper that is inside. `reader` and `writer` are the raw connection once it has said that it is ready."""
 
+    _closed = False
+
     def __init__(self, talk: Conversation, on_close: Callable[[FileHelper], None]) -> None:
         self._talk = talk
         self._on_close = on_close
         self.reader, self.writer = talk.streams()
 
     async def ask(self) -> dict[str, str]:
-        """Return its next message. Raises NotFoundError, DriverError with what the kernel says."""
+        """Return its next message. Raises NotFoundError, DriverError with what the kernel says; as `check_open`."""
         answer = dict(await self._talk.receive() or [("error", "the connection to the instance's files broke off")])
         if "error" in answer:
+            self.check_open()
             if int(answer.get("errno", "0")) in (errno.ENOENT, errno.ENOTDIR):
                 raise NotFoundError("Not Found")
             raise DriverError(answer["error"])
         return answer
+
+    def check_open(self) -> None:
+        """Raise BadRequestError if it was ended under the hands of who uses it."""
+        if self._closed:
+            raise BadRequestError("The instance was stopped or removed while its files were in use")
 
     async def serve(self, connection: int, head: bytes) -> None:
         """Have an "sftp" helper write `head` to a client's connection and talk with it directly; return when it has left."""
@@ -85,6 +93,7 @@ class FileHelper:
 
     async def close(self) -> None:
         """End it. Idempotent."""
+        self._closed = True
         self._on_close(self)
         self._talk.child.kill()
         await self._talk.finish()
@@ -146,9 +155,10 @@ async def look(helper: FileHelper) -> FileInfo:
 
 
 async def content(helper: FileHelper) -> AsyncIterator[bytes]:
-    """Yield what follows after `look`."""
+    """Yield what follows after `look`. Raises BadRequestError at the end if that may have been a part only."""
     while data := await helper.reader.read(CHUNK_BYTES):
         yield data
+    helper.check_open()
 
 
 async def names(listing: AsyncIterator[bytes]) -> list[str]:

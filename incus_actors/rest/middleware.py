@@ -341,7 +341,8 @@ async def envelope(request: web.Request, handler: Handler) -> web.StreamResponse
         if isinstance(failure, ConnectionResetError):
             raise  # the client left in the middle: nobody is there to read an answer
         if STARTED in request:
-            _log.warning("%s %s broke off: %s", request.method, request.path, failure, exc_info=failure)
+            unforeseen = None if isinstance(failure, ApiError) else failure
+            _log.warning("%s %s broke off: %s", request.method, request.path, failure, exc_info=unforeseen)
             if request.transport is not None:
                 request.transport.abort()  # anything more would look like a part of the answer
             raise ConnectionResetError("the answer broke off") from failure

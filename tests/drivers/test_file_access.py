@@ -170,3 +170,14 @@ async def test_a_directory_without_end_costs_the_daemon_no_memory(monkeypatch):
     monkeypatch.setattr(file_access, "NAMES_BYTES_MAX", 10)
     with pytest.raises(BadRequestError, match="too many files"):
         await file_access.names(stream(b"name\0" * 3))
+
+
+async def test_half_a_file_is_not_taken_for_a_whole_one_when_the_instance_stops(machine):
+    spec = await machine.create("f1")
+    await machine.driver.start(spec)
+    await write(machine, spec, bytes(5_000_000), path="/root/big")
+    helper = await machine.driver.files(spec, "get", path_fields("/root/big"))
+    await file_access.look(helper)
+    await machine.driver.stop(spec, force=True)
+    with pytest.raises(BadRequestError, match="stopped or removed"):
+        [chunk async for chunk in file_access.content(helper)]

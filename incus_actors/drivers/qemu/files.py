@@ -187,6 +187,7 @@ class AgentFiles(FileHelper):
 
     async def close(self) -> None:
         """End it. Idempotent."""
+        self._closed = True
         self._ended(self)
         if self._work is not None:
             self._work.cancel()

@@ -72,6 +72,8 @@ class FileHelper:
             self.check_open()
             if int(answer.get("errno", "0")) in (errno.ENOENT, errno.ENOTDIR):
                 raise NotFoundError("Not Found")
+            if int(answer.get("errno", "0")) == errno.ESRCH:  # its init, through which the helper enters
+                raise BadRequestError("The instance is stopping")
             raise DriverError(answer["error"])
         return answer
 

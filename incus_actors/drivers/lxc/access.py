@@ -37,7 +37,7 @@ async def open_files(
         try:
             own_users = Path(f"/proc/{running.init.pid}/ns/user").stat().st_ino != _OWN_USERS.stat().st_ino
         except OSError as error:
-            raise DriverError("The instance is stopping") from error
+            raise BadRequestError("The instance is stopping") from error
         given = [*owner_fields(own_users=own_users), *fields]
         if group := host.files_memory(spec):
             given.append(("group", str(group)))

@@ -274,10 +274,10 @@ class ProcessDriver(ExitWatches[RunningProcess]):
         try:
             init = os.pidfd_open(running.init.pid)
         except ProcessLookupError as error:
-            raise DriverError("The instance is stopping") from error
+            raise BadRequestError("The instance is stopping") from error
         try:
             if not running.init.alive():  # checked with the pidfd open: it cannot become another one now
-                raise DriverError("The instance is stopping")
+                raise BadRequestError("The instance is stopping")
             return await self._files.begin(spec.instance_dir, command, given, pidfd=init)
         finally:
             os.close(init)

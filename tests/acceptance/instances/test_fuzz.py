@@ -33,13 +33,12 @@ SECONDS = float(os.environ.get("INCUS_ACTORS_FUZZ", "0"))
 SEED = int(os.environ.get("INCUS_ACTORS_FUZZ_SEED") or time.time_ns() % 1_000_000)
 OPENAPI = Path(__file__).parents[2] / "contract" / "instances-openapi.yaml"
 STUCK_S = 120
-#: Refusals of bad input to which Incus 6.0.4 gives the status 500, and so must we: among them all that a PATCH is refused for.
+#: Refusals of bad input to which Incus 6.0.4 gives the status 500, and so must we; besides these, every refusal of an instance's PATCH.
 AS_INCUS = (
     "^Invalid (config|devices|expanded devices|root disk device|filter): ",
     "^Invalid template filename$|^Unsupported operation$|^Invalid type .* for field ",
-    "^Duplicate profile found|^Requested profile .* doesn't exist|^Cannot update root disk device pool name",
+    "^Requested profile .* doesn't exist|^Unable to perform live container migration",
     "^Failed checking if instance (creation|update) allowed: |^Must specify one of alias, fingerprint or properties",
-    "^Instance is busy running |^Unable to perform live container migration",
     ": (directory not empty|is a directory|device or resource busy|file name too long)$",
 )
 #: Requests that work. Most of what schemathesis draws is laid over one of them, or it would never pass the first check.
@@ -78,6 +77,12 @@ pytestmark = [
     pytest.mark.timeout(SECONDS + 900),
     pytest.mark.skipif(not SECONDS, reason="takes 20 minutes: ./quickstart test -e fuzz"),
 ]
+
+
+def is_as_incus(method: str, path: str, error: str) -> bool:
+    """Whether a 500 is a refusal. What nobody foresaw in a PATCH is found all the same, by its traceback."""
+    patches = method == "PATCH" and path.partition("?")[0].count("/") == 3
+    return patches or re.search("|".join(AS_INCUS), error, re.DOTALL) is not None
 
 
 def operations() -> list[Any]:
@@ -178,7 +183,7 @@ class Run:
             await self.follow(fuzz, json.loads(data)["operation"], what)
         if answer.status == 500 and method == "HEAD":
             await self.send(fuzz, "GET", path, headers, body)  # which tells why
-        elif answer.status == 500 and not (re.search("|".join(AS_INCUS), json.loads(data)["error"], re.DOTALL)):
+        elif answer.status == 500 and not is_as_incus(method, path, json.loads(data)["error"]):
             self.found(f"500 {json.loads(data)['error']}", what)
 
     async def follow(self, fuzz: Fuzz, operation: str, what: str) -> None:

@@ -231,14 +231,15 @@ async def talk(session: aiohttp.ClientSession, fuzz: Fuzz, operation: dict[str, 
 
 
 async def sftp(socket: Path, instance: str, fuzz: Fuzz, outside: Path) -> bool:
-    """Send packets until the helper hangs up; some name `outside`, a file of the host. Return False if the member had no quorum."""
+    """Send packets until the helper hangs up; some name `outside`, a file of the host. Return False if the session was refused."""
     paths = (b"/etc", b"/etc/content", b"/", b"..", b"/way out", b"/new", b"", bytes(outside), b"/x" * 3000, b"/\0")
     reader, writer = await asyncio.open_unix_connection(socket)
     with contextlib.closing(writer):
         upgrade = "Host: x\r\nConnection: Upgrade\r\nUpgrade: sftp"
         writer.write(f"GET /1.0/instances/{instance}/sftp HTTP/1.1\r\n{upgrade}\r\n\r\n".encode())
         answer = await reader.readuntil(b"\r\n\r\n")
-        if b" 503 " in answer:  # a member that hardly gets the processor loses its leadership for a moment
+        # The instance may be stopping; a member that hardly gets the processor loses its leadership for a moment.
+        if b" 400 " in answer or b" 503 " in answer:
             await asyncio.sleep(1)
             return False
         assert b" 101 " in answer, answer + await reader.read(1000)

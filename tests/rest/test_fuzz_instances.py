@@ -118,9 +118,11 @@ async def test_sftp_of_strangers(tmp_path, caplog) -> None:
         outside = tmp_path / "outside"
         outside.write_text("mine")
         (machine.volume("c2") / "rootfs" / "way out").symlink_to(outside)
+        served_sessions = 0
         async with served(machine):
             for turn in turns(3):
-                await sftp(machine.server.directory / "unix.socket", "c2", fuzz, outside)
+                served_sessions += await sftp(machine.server.directory / "unix.socket", "c2", fuzz, outside)
                 assert outside.read_text() == "mine"
                 assert not surprises(caplog), f"turn {turn} of seed {SEED}"
                 caplog.clear()
+        assert served_sessions

@@ -222,7 +222,7 @@ class Run:
         async with self.session(fuzz) as session:
             async with session.post(f"/1.0/instances/talker/{path}", json=body) as answer:
                 said = await answer.json()
-            if answer.status != 503:
+            if answer.status not in (400, 503):  # the others stop and freeze all instances, too
                 assert answer.status == 202, said
                 await talk(session, fuzz, said["metadata"])
                 await self.follow(fuzz, said["operation"], f"websockets of {body}")
@@ -283,6 +283,8 @@ async def test_nothing_surprises_a_cluster(fresh_cluster: LabCluster, incus_on, 
     await asyncio.gather(*run.followers)
     print(*(f"{count:8} {what}" for what, count in sorted(run.counts.items())), sep="\n")
     assert not [*run.findings.values(), *tracebacks(lab)], "\n".join([*run.findings.values(), *tracebacks(lab)])
+    assert run.counts["sessions of websockets"]
+    assert run.counts["sessions of SFTP"]
     for member in lab.members:
         wait_for(lambda member=member: not member.client.get("/internal/plans"), "all plans end")
         wait_for(lambda member=member: not member.client.get("/1.0/operations").get("running"), "all operations end")

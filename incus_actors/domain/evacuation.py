@@ -29,7 +29,6 @@ class Way(StrEnum):
     """What is done to one instance. A value is part of a message between members."""
 
     MOVE = "migrate"
-    LIVE = "live-migrate"  #: a move of a machine that runs on
     STOP = "stop"
     KILL = "force-stop"
     SAVE = "stateful-stop"  #: with what it has in its memory
@@ -92,7 +91,7 @@ def way_out(one: Evacuee, asked: str = "") -> Way:
 def _way(one: Evacuee, mode: str) -> Way:
     if mode in ("", "auto"):
         mode = "stop" if one.ties else "migrate"
-    if mode in ("migrate", "live-migrate"):  # how it moves: `way_of_move`
+    if mode in ("migrate", "live-migrate"):  # how it moves: `moves_live`
         if one.ties:
             raise MemberError(f"Failed to migrate instance {one.title}: {one.ties}")
         return Way.MOVE
@@ -108,10 +107,10 @@ def _way(one: Evacuee, mode: str) -> Way:
     return Way.KILL if mode == "force-stop" else Way.STOP
 
 
-def way_of_move(one: Evacuee, asked: str = "") -> Way:
-    """Return how an instance goes to another member, in an evacuation or otherwise: live where that can be, unless "migrate" is wanted."""
+def moves_live(one: Evacuee, asked: str = "") -> bool:
+    """Return whether an instance should go to another member with its memory: where that can be, unless "migrate" is wanted."""
     able = one.running and one.stateful and one.instance_type == "virtual-machine"
-    return Way.LIVE if able and (asked or one.mode) != "migrate" else Way.MOVE
+    return able and (asked or one.mode) != "migrate"
 
 
 def leaves(one: Evacuee, asked: str = "") -> bool:

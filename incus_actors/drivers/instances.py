@@ -5,10 +5,12 @@ Owns the choice for each call; given to the actors as `Host.driver`. Must know n
 
 from __future__ import annotations
 
+import asyncio
 from collections.abc import AsyncIterator, Callable, Mapping, Sequence
 from contextlib import AbstractAsyncContextManager, asynccontextmanager
 from pathlib import Path
 from typing import TYPE_CHECKING
+from weakref import WeakValueDictionary
 
 from incus_actors.drivers.base import (
     ConsoleSession,
@@ -46,6 +48,7 @@ class InstanceDrivers:
     ) -> None:
         self._by_type = dict(by_type)
         self._refusals = dict(refusals or {})
+        self._pauses: WeakValueDictionary[str, asyncio.Lock] = WeakValueDictionary()
 
     @property
     def types(self) -> tuple[str, ...]:
@@ -169,7 +172,7 @@ class InstanceDrivers:
         if (
             spec.type != "virtual-machine"
             or not isinstance(driver, StandsStill)
-            or driver.status(spec) is not RunStatus.RUNNING
+            or driver.status(spec) not in (RunStatus.RUNNING, RunStatus.FROZEN)  # a frozen one may be thawed meanwhile
         ):
             yield
         else:
@@ -187,6 +190,12 @@ class InstanceDrivers:
     @asynccontextmanager
     async def paused(self, spec: InstanceSpec) -> AsyncIterator[None]:
         """Have a running instance of any type do nothing for the length of the block, so that its files belong together. Raises DriverError."""
+        # In turn: the first to finish would let it go on under the other one.
+        async with self._pauses.setdefault(spec.disk_name, asyncio.Lock()), self._paused(spec):
+            yield
+
+    @asynccontextmanager
+    async def _paused(self, spec: InstanceSpec) -> AsyncIterator[None]:
         driver = self.of(spec.type)
         if driver.status(spec) is not RunStatus.RUNNING:
             yield

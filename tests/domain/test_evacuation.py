@@ -14,8 +14,8 @@ from incus_actors.domain.evacuation import (
     check_restore_mode,
     destinations,
     in_turn,
+    moves_live,
     tie,
-    way_of_move,
     way_out,
 )
 from incus_actors.domain.members import MemberState
@@ -207,18 +207,18 @@ def test_a_bridge_of_the_host_ties_nothing_that_goes_only_where_there_is_one():
 
 
 @pytest.mark.parametrize(
-    ("changes", "asked", "way"),
+    ("changes", "asked", "live"),
     [
-        ({}, "", Way.LIVE),
-        ({"mode": "live-migrate"}, "", Way.LIVE),
-        ({"mode": "migrate"}, "live-migrate", Way.LIVE),
-        ({"mode": "migrate"}, "", Way.MOVE),
-        ({}, "migrate", Way.MOVE),
-        ({"stateful": False}, "live-migrate", Way.MOVE),
-        ({"running": False}, "", Way.MOVE),
-        ({"instance_type": "container"}, "", Way.MOVE),
+        ({}, "", True),
+        ({"mode": "live-migrate"}, "", True),
+        ({"mode": "migrate"}, "live-migrate", True),
+        ({"mode": "migrate"}, "", False),
+        ({}, "migrate", False),
+        ({"stateful": False}, "live-migrate", False),
+        ({"running": False}, "", False),
+        ({"instance_type": "container"}, "", False),
     ],
 )
-def test_who_moves_with_his_memory(changes, asked, way):
+def test_who_moves_with_his_memory(changes, asked, live):
     one = Evacuee(1, "v1", **{"stateful": True, "instance_type": "virtual-machine", **changes})
-    assert way_of_move(one, asked) is way
+    assert moves_live(one, asked) is live

@@ -2,16 +2,18 @@
 
 from __future__ import annotations
 
+import asyncio
 import os
 
 import pytest
 from instance_kit import machines
 from memory_kit import MemoryDriver
 
-from incus_actors.drivers.base import DriverInfo, RunStatus
+from incus_actors.drivers.base import DriverInfo, InstanceSpec, RunStatus
 from incus_actors.drivers.instances import InstanceDrivers
 from incus_actors.errors import BadRequestError, NotImplementedHereError
 from incus_actors.model.instances import InstanceSource
+from incus_actors.tasks import let_others, spawn
 
 
 def test_what_is_told_of_them():
@@ -61,3 +63,22 @@ async def test_the_row_chooses(tmp_path):
         with pytest.raises(NotImplementedHereError, match=r'^Instance type "virtual-machine" is not supported on this'):
             machine.host.spec(record)
         machine.host.driver = both
+
+
+async def test_who_pauses_second_has_it_stand_still_to_his_end(tmp_path):
+    """A snapshot of all its volumes, and a copy for high availability: the first to finish let it go on."""
+    driver = MemoryDriver()
+    drivers, spec = InstanceDrivers({"container": driver}), InstanceSpec("c1", "default", tmp_path, tmp_path, tmp_path)
+    await driver.start(spec)
+    first_done = asyncio.Event()
+
+    async def second() -> RunStatus:
+        async with drivers.paused(spec):
+            await first_done.wait()
+            return driver.status(spec)
+
+    async with drivers.paused(spec):
+        seen = spawn(second(), name="second")
+        await let_others()
+    first_done.set()
+    assert (await seen, driver.status(spec)) == (RunStatus.FROZEN, RunStatus.RUNNING)

@@ -123,7 +123,7 @@ class EvacuationActor(Actor):
                 await self._stop(record, wish.way)
             case Way.START:
                 await self._start(record)
-            case Way.MOVE | Way.LIVE:
+            case Way.MOVE:
                 await self._move(record, wish)
             case _:
                 raise BadRequestError(f'Invalid value "{wish.way}"')
@@ -148,4 +148,4 @@ class EvacuationActor(Actor):
             await (await self._ref(record)).ask(Start(), deadline_s=START_S)
 
     async def _move(self, record: InstanceRecord, wish: HandleInstance) -> None:
-        await self._mover.move(record.id, wish.target, wish.origin, live=wish.way == Way.LIVE)
+        await self._mover.move(record.id, wish.target, wish.origin, live=wish.live)

@@ -19,13 +19,15 @@ EVACUATION_PATH: Final = "evacuation"
 class HandleInstance(msgspec.Struct, frozen=True, array_like=True):
     """Stop, kill, start or move an instance of the asked member (`way`: domain.evacuation.Way). Answer: None, when that is so.
 
-    Asking twice is fine. `origin`: who had it before the evacuation, "" once it is back.
+    Asking twice is fine. `origin`: who had it before the evacuation, "" once it is back. `live`: with its memory, if it can; a member
+    of an older release doesn't see that, and stops it.
     """
 
     instance_id: int
     way: str
     target: int = 0
     origin: str = ""
+    live: bool = False
 
 
 @remote_message("evacuation.said")

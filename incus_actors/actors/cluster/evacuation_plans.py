@@ -27,8 +27,8 @@ from incus_actors.domain.evacuation import (
     destinations,
     host_bridges,
     in_turn,
+    moves_live,
     tie,
-    way_of_move,
     way_out,
 )
 from incus_actors.domain.instance_config import is_true, priority
@@ -261,7 +261,8 @@ class EvacuationPlans:
             self._arriving[target] += 1
             try:
                 self._say(work, f"Migrating {title} {way}")
-                await self._ask(work, record, way_of_move(one, work.details.get("mode", "")), target, origin)
+                live = moves_live(one, work.details.get("mode", ""))
+                await self._ask(work, record, Way.MOVE, target, origin, live=live)
             finally:
                 self._arriving[target] -= 1
         await self._host.certain()
@@ -270,13 +271,15 @@ class EvacuationPlans:
             self._say(work, f"Starting {title}")
             await self._ask(work, moved, Way.START)
 
-    async def _ask(self, work: Work, record: InstanceRecord, way: Way, target: int = 0, origin: str = "") -> None:
+    async def _ask(
+        self, work: Work, record: InstanceRecord, way: Way, target: int = 0, origin: str = "", *, live: bool = False
+    ) -> None:
         """Have something done to an instance where it is. A member that is away is asked again when it is back, however long that
         takes; one that is there and gives no answer is given up after TRIES.
 
         Raises ApiError; NotFoundError if it isn't there any more.
         """
-        wish = HandleInstance(record.id, way, target, origin)
+        wish = HandleInstance(record.id, way, target, origin, live)
         tries = 0
         while True:
             try:

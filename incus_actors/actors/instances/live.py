@@ -32,6 +32,7 @@ T = TypeVar("T")
 
 PIECE_BYTES: Final = 256 << 10
 ACTIVATE_S: Final = 60.0
+ANSWER_S: Final = 30.0  #: a machine that has been sent stands still until the new place answers
 
 #: (member, the name of a socket that it offers) → the way to that
 OpenSocket = Callable[[int, str], AbstractAsyncContextManager[Wire]]
@@ -83,6 +84,9 @@ async def hand_over(
         for _ in range(2):  # QEMU does nothing else while it waits for the other end of a disk
             await connected.acquire()
         await driver.send(spec, sockets)
+        await asyncio.wait([arriving], timeout=ANSWER_S)
+        if not arriving.done():
+            raise MemberError(f"The target has the machine, and has not answered for {ANSWER_S:.0f} s")
 
     with (
         _offered(host, connected.release, sent) as (disk, disk_end),

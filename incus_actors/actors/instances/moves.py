@@ -111,6 +111,8 @@ class MovePlans:
         volume = host.volume_of(record)
         if (to, project, name, work.details[POOL]) == (host.member_id(), record.project, record.name, volume.pool.name):
             raise BadRequestError("The instance is there already")
+        if options.live and (reason := live.obstacle(host, record)):  # it may have got a disk, or been frozen, since
+            raise BadRequestError(f"The instance can't be moved while it runs: {reason}")
         old_volume_id = self._volume_id(record)
         backups = None if to == host.member_id() else leaving(host, old_volume_id, options.sent)
         if not options.live and self._stays_itself(record, volume, options, work):

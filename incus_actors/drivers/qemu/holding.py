@@ -57,9 +57,10 @@ class Holding(ABC):
         running.frozen = True
 
     async def unfreeze(self, spec: InstanceSpec) -> None:
-        """Let them go on."""
+        """Let them go on, as soon as nobody holds the machine."""
         running = self._require(spec)
-        await self._hypervisor.with_domain(spec.disk_name, lambda domain: domain.resume())
+        if not running.holders:
+            await self._hypervisor.with_domain(spec.disk_name, resume)
         (self._run(spec) / FROZEN).unlink(missing_ok=True)
         running.frozen = False
         running.socket_wanted.set()

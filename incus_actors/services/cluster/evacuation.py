@@ -49,9 +49,16 @@ class Moves:
         self._moves = moves
 
     async def move(self, instance_id: int, target: int, origin: str, *, live: bool) -> None:
-        """Move an instance of this member to another one. Raises ApiError."""
-        # The operation of an evacuation shows which instance moves, not its bytes.
-        await self._moves.move(self._moves.to_member(instance_id, target, origin, rather_live=live), Unwatched())
+        """Move an instance of this member to another one; a machine that doesn't get there with its memory is stopped for it. Raises ApiError."""
+        move = self._moves.to_member(instance_id, target, origin, rather_live=live)
+        try:
+            # The operation of an evacuation shows which instance moves, not its bytes.
+            await self._moves.move(move, Unwatched())
+        except ApiError as error:
+            if not move.live or not self._moves.is_here(instance_id):
+                raise
+            log.warning("instance %d can't move while it runs, and is stopped for it: %s", instance_id, error)
+            await self._moves.move(self._moves.to_member(instance_id, target, origin), Unwatched())
 
 
 class EvacuationService:

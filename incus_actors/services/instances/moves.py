@@ -126,6 +126,8 @@ class InstanceMoveService:
             reason = "it stays on its member"
         elif move.change is not None or (move.project, move.name) != (record.project, record.name):
             reason = "its name, project or configuration changes"
+        elif move.pool != self._host.volume_of(record).pool.name:
+            reason = "its pool changes"
         if reason:
             raise BadRequestError(
                 f"The instance can't be moved while it runs: {reason}", remedy="--stateless stops and starts it"
@@ -207,6 +209,11 @@ class InstanceMoveService:
         record = self._host.record(instance_id)
         runs_on = rather_live and live.is_possible(self._host, record) and not live.obstacle(self._host, record)
         return Move(record.id, member_id, record.project, record.name, origin=origin, live=runs_on)
+
+    def is_here(self, instance_id: int) -> bool:
+        """Return whether an instance's row says that it is this member's."""
+        found = queries.by_id(self._host.database(), instance_id)
+        return found is not None and found.node_id == self._host.member_id()
 
     async def move(self, move: Move, report: Report, caller: Caller | None = None) -> None:
         """Do it, and return when the instance runs again, if it did. Whatever is raised, it is in exactly one place: where its

@@ -39,6 +39,7 @@ from incus_actors.state.queries.volumes import VolumeRow
 T = TypeVar("T")
 
 WORK_S: Final = 24 * 3600.0
+STUCK_S: Final = 1800.0  #: a target on `dir` says nothing while it copies the volume for a snapshot
 LAST_WORD_S: Final = 1.0  #: for the reason of the other side, which is on its way once something breaks off
 INDEX_BYTES_MAX: Final = 16 << 20
 INDEX_PARTS_MAX: Final = 200_000  #: lists and maps: nothing else runs in this process while they are made
@@ -85,7 +86,8 @@ class VolumePost:
                 await line.control.send(self._offer(parcel).encode())
                 wanted = await _header(line.control)
                 await self._agree(parcel, line.files)
-                await self._files(parcel, wanted, line.files)
+                async with _watched(line.files) as files:
+                    await self._files(parcel, wanted, files)
             outcome = await _outcome(line.control)
         except ConnectionError as error:
             raise MemberError(f"The connection to the target broke off: {error}") from error
@@ -337,3 +339,37 @@ def second(time: str) -> int:
         return int(datetime.fromisoformat(time).timestamp())
     except (ValueError, OverflowError):
         return 0
+
+
+class _WatchedWire:
+    """A Wire that tells whenever something has passed, in either direction."""
+
+    def __init__(self, wire: Wire, passed: Callable[[], None]) -> None:
+        self._wire = wire
+        self._passed = passed
+        self.end = wire.end
+
+    async def send(self, data: bytes) -> None:
+        await self._wire.send(data)
+        self._passed()
+
+    async def receive(self) -> bytes | None:
+        data = await self._wire.receive()
+        self._passed()
+        return data
+
+
+@asynccontextmanager
+async def _watched(wire: Wire) -> AsyncIterator[Wire]:
+    """End the block with MemberError when nothing has passed for STUCK_S: a machine stands still while its disk is sent."""
+    loop = asyncio.get_running_loop()
+
+    def passed() -> None:
+        if not deadline.expired():
+            deadline.reschedule(loop.time() + STUCK_S)
+
+    try:
+        async with asyncio.timeout(STUCK_S) as deadline:
+            yield _WatchedWire(wire, passed)
+    except TimeoutError as error:
+        raise MemberError(f"The target has taken nothing for {STUCK_S:.0f} s") from error

@@ -89,6 +89,16 @@ async def test_who_comes_while_it_is_let_go_has_it_stand_still_and_go_on_again(t
     assert machine.state == 1
 
 
+async def test_one_that_is_thawed_while_its_disk_is_read_goes_on_afterwards(tmp_path: Path) -> None:
+    spec = InstanceSpec("v1", "default", tmp_path, tmp_path, tmp_path, type="virtual-machine")
+    machine = Machine(tmp_path)
+    await machine.freeze(spec)
+    async with machine.still(spec):
+        await machine.unfreeze(spec)
+        assert machine.state == 3
+    assert machine.state == 1
+
+
 def test_a_device_of_the_kernels_stays(monkeypatch: pytest.MonkeyPatch) -> None:
     """libvirt calls it as we do ours. It was taken out, and nobody gave it back: the agent didn't answer any more."""
     said = {"query-chardev": [{"label": "charserial0"}], "qom-list": [{"name": vsock.VSOCK}]}

@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import threading
 from concurrent.futures import ThreadPoolExecutor
+from types import SimpleNamespace
 
 import pytest
 
@@ -51,3 +52,15 @@ async def test_an_offer_costs_little_and_none_of_the_threads_that_others_need() 
     finally:
         ended.set()
         await taken
+
+
+async def test_a_target_that_takes_nothing_is_given_up(monkeypatch):
+    """A running machine stands still while its disk is sent."""
+
+    async def never(_data: bytes) -> None:
+        await asyncio.Event().wait()
+
+    monkeypatch.setattr(migration, "STUCK_S", 0.01)
+    with pytest.raises(MemberError, match="has taken nothing"):
+        async with migration._watched(SimpleNamespace(send=never, end=None)) as wire:
+            await wire.send(b"disk")

@@ -6,12 +6,14 @@ Owns how they begin, and how they break off. Called by handlers; must never hold
 from __future__ import annotations
 
 import asyncio
+import os
 from collections.abc import AsyncGenerator
 from contextlib import aclosing
 from pathlib import Path
 
 from aiohttp import web
 
+from incus_actors.errors import NotFoundError
 from incus_actors.gateway.image_transfer import write_file
 from incus_actors.memory import streaming
 
@@ -34,11 +36,16 @@ async def send_chunks(request: web.Request, chunks: AsyncGenerator[bytes, None])
 
 
 async def send_file(request: web.Request, path: Path) -> web.StreamResponse:
-    """Answer with a file, under its name."""
+    """Answer with a file, under its name. Raises NotFoundError if it has been removed meanwhile."""
     headers = {"Content-Type": BYTES, "Content-Disposition": f"inline;filename={path.name}"}
     response = web.StreamResponse(headers=headers)
-    response.content_length = (await asyncio.to_thread(path.stat)).st_size
-    await response.prepare(request)
-    await write_file(response, path)
+    try:
+        file = await asyncio.to_thread(path.open, "rb")
+    except FileNotFoundError:
+        raise NotFoundError from None
+    with file:  # once it is open, it may be renamed or removed
+        response.content_length = os.fstat(file.fileno()).st_size
+        await response.prepare(request)
+        await write_file(response, Path(f"/proc/self/fd/{file.fileno()}"))
     await response.write_eof()
     return response

@@ -194,7 +194,10 @@ class BackupStore:
         old_path, new_path = self._path(row, name), self._path(row, new)
         if new_path.exists() or any(backup.name == new for backup in self.rows(row)):
             raise ConflictError(f'Backup "{new}" already exists')
-        old_path.rename(new_path)
+        try:
+            old_path.rename(new_path)
+        except FileNotFoundError:
+            raise ConflictError(f'Backup "{name}" is still being written, or is being removed') from None
         try:
             await self._host.commit(transactions.rename_backup(row.id, name, new))
         except BaseException:

@@ -75,6 +75,11 @@ class CommandError(DriverError):
         self.stderr = stderr
         self.code = code
 
+    @property
+    def is_whole(self) -> bool:
+        """Whether `stderr` is all that it said."""
+        return len(self.stderr.encode()) < _TEXT_BYTES_MAX
+
 
 def which(name: str) -> str | None:
     """Return the path of a program, None if it isn't installed."""

@@ -31,6 +31,7 @@ from incus_actors.errors import BadRequestError
 
 _METADATA, _BESIDE_DISK = 256 << 10, 64 << 20
 TAR_OPTIONS = ("--numeric-owner", "--xattrs", "--xattrs-include=*", "--acls")
+_NO_NEWS = ("--warning=no-file-changed", "--warning=no-file-shrank", "--warning=no-file-ignored", "--warning=no-xdev")
 
 
 class PathStorage(PathTrees):
@@ -342,15 +343,15 @@ def tar_of(
     """
     renamed = [_transform("\\.", re.sub(r"([\\&])", r"\\\1", prefix))] if prefix else ["--sparse"]
     if notes is not None:
-        renamed += [f"--listed-incremental={notes / 'files'}", "--no-check-device"]
+        renamed += [f"--listed-incremental={notes / 'files'}", "--no-check-device", *_NO_NEWS]
     left_out = ["--anchored", "--no-wildcards", *(f"--exclude=./{name}" for name in without)]
     options = ("--one-file-system", *TAR_OPTIONS, *renamed, *left_out)
-    # 1: a file changed while it was read, as in every copy of something that is in use.
     command = ("tar", "--create", "--file=-", f"--directory={path}", *options, ".")
     more = () if besides is None else (f"--directory={besides.parent}", besides.name)
     reads = (path,) if besides is None else (path, besides.parent)
     within = commands.Within(reads=reads, writes=() if notes is None else (notes,))
-    return commands.output_of(*command, *more, accepted=(0, 1), within=within)
+    # 1: a file changed while it was read, as in every copy of something that is in use. Who keeps notes must hear of it.
+    return commands.output_of(*command, *more, accepted=(0, 1) if notes is None else (0,), within=within)
 
 
 async def untar(

@@ -101,18 +101,26 @@ def settle(tree: str, paths: Iterable[bytes], most: int) -> bool:
     return False
 
 
-def write_down(command: Sequence[str], paths: Iterable[bytes], *, runs: bool) -> int:
-    """Have a program write these files down; return its exit code. `runs`: some may have gone meanwhile, which is seen the next time."""
+def write_down(command: Sequence[str], paths: Sequence[bytes], *, runs: bool) -> tuple[int, list[bytes]]:
+    """Have a program write these files down; return its exit code, and those that it may not have found. `runs`: that is no failure."""
     errors = memory()
     code = run(command, memory(b"".join(b"./%b\0" % path for path in paths)), 1, errors)
     said = written(errors).splitlines()
     if code < 0:  # it was ended: nobody knows what is missing
-        return FAILED
+        return FAILED, []
     serious = [line for line in said if not (runs and line.endswith(_GONE))]
     os.write(2, b"\n".join(serious))
-    return (
-        0 if code == 1 or (runs and len(serious) <= 1) else code
-    )  # 1: one has changed while it was read. The last line sums up
+    missed = {line.split(b": ")[1].removeprefix(b"./") for line in said if line.endswith(_GONE)}
+    quoted = any(b"\\" in name for name in missed)
+    fine = code == 1 or (runs and len(serious) <= 1)  # 1: one has changed while it was read. The last line sums up
+    return 0 if fine else code, [path for path in paths if quoted or path in missed]
+
+
+def note(notes: str, listing: Listing) -> None:
+    """Write a listing down for the next time."""
+    with open(f"{notes}/{SEEN}.new", "wb") as file:
+        file.write(b"".join(b"%b\0%b\0" % entry for entry in listing.items()))
+    os.replace(f"{notes}/{SEEN}.new", f"{notes}/{SEEN}")
 
 
 def main() -> int:
@@ -133,16 +141,17 @@ def main() -> int:
     changed, gone = compared(before, now)
     if command and settle(tree, changed, most):
         return TOO_MUCH
-    with open(f"{notes}/{SEEN}.new", "wb") as file:
-        file.write(b"".join(b"%b\0%b\0" % entry for entry in now.items()))
-    os.replace(f"{notes}/{SEEN}.new", f"{notes}/{SEEN}")
+    note(notes, now)
     if not command:
         os.write(1, b"changed" if changed or gone else b"")
         return 0
     away = b"\0".join(gone)
     with open(1, "wb", closefd=False) as answer:
         answer.write(len(away).to_bytes(8, "big") + away)
-    return write_down(command, changed, runs=not most) if changed else 0
+    code, missed = write_down(command, changed, runs=not most) if changed else (0, [])
+    if missed:  # their directory may be back the next time, and they are as they were
+        note(notes, now | {path: now[path][:1] for path in missed})
+    return code
 
 
 if __name__ == "__main__":

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from contextlib import nullcontext
+from pathlib import Path
 from types import SimpleNamespace
 from typing import Any, cast
 
@@ -37,6 +38,12 @@ class Here:
 
     def status_spec(self, record: object) -> object:
         return record
+
+    def volume_of(self, record: object) -> object:
+        return record
+
+    def volume_path(self, _volume: object) -> Path:
+        return Path(__file__).parent  # on a disk that works
 
     def now(self) -> str:
         return ""

@@ -16,6 +16,7 @@ import runpy
 import statistics
 import subprocess
 import sys
+import tempfile
 import time
 from collections.abc import Awaitable, Callable, Iterator, Sequence
 from pathlib import Path
@@ -116,7 +117,27 @@ def imports(count: int) -> None:
         row(f"`{code}`, with Python's own start", times[code], spent[code] * count)
 
 
-async def seen(c: Cluster, applied: Path, count: int) -> None:
+@contextlib.contextmanager
+def apart(lab: LabCluster) -> Iterator[None]:
+    """Keep the other members from the processor of the first one and the script, as on servers of their own: their threads of consensus go
+    before everything else, and apply each change at the same moment."""
+    cores = os.sched_getaffinity(0)
+    first, *others = (each.process.pid for each in lab.members if each.process is not None)
+
+    def keep(pids: Sequence[int], to: set[int]) -> None:
+        for thread in (thread for pid in pids for thread in Path(f"/proc/{pid}/task").iterdir()):
+            with contextlib.suppress(ProcessLookupError):  # it has ended
+                os.sched_setaffinity(int(thread.name), to)
+
+    keep(others, {max(cores)})
+    keep((first, os.getpid()), cores - {max(cores)} or cores)
+    try:
+        yield
+    finally:
+        keep((first, os.getpid(), *others), cores)
+
+
+async def seen(c: Cluster, applied: Path, count: int, what: str) -> None:
     """How long after a member has applied a change a script there has it."""
     arrived: dict[int, int] = {}
     watching = c.watch("profiles/default")
@@ -135,7 +156,7 @@ async def seen(c: Cluster, applied: Path, count: int) -> None:
         await asyncio.sleep(0.01)
     await task
     noted = {int(at): int(ns) for at, ns in (line.split() for line in applied.read_text().splitlines())}
-    row("a change seen, after it was applied there", [(ns - noted[at]) / 1e9 for at, ns in arrived.items()])
+    row(what, [(ns - noted[at]) / 1e9 for at, ns in arrived.items()])
 
 
 async def commands(c: Cluster, lab: LabCluster, where: int, count: int) -> None:
@@ -320,7 +341,10 @@ async def measure(lab: LabCluster, arguments: argparse.Namespace) -> None:
     address = f"ipc://{one.directory}/scripting.socket"
     async with connect(address) as c:
         if "seen" in arguments.only:
-            await seen(c, Path(one.environment[APPLIED]), arguments.count)
+            applied = Path(one.environment[APPLIED])
+            await seen(c, applied, arguments.count, "a change seen, after it was applied there")
+            with apart(lab):
+                await seen(c, applied, arguments.count, "… with the other two members on a processor of their own")
         if "exec" in arguments.only:
             for where in (0, 1):
                 await commands(c, lab, where, min(arguments.count, 100))
@@ -347,9 +371,10 @@ def main() -> None:
     if "imports" in arguments.only:
         imports(min(10, arguments.count))
     lab = LabCluster.in_namespaces(3, prefix="bsc")
+    notes = tempfile.TemporaryDirectory(dir="/dev/shm")  # a write to the members' disk would wait for their syncs
     for each in lab.members:
         each.command = (sys.executable, __file__, "--log-format", "text")
-        each.environment[APPLIED] = str(each.directory.with_suffix(".applied"))
+        each.environment[APPLIED] = f"{notes.name}/{each.name}"
     try:
         lab.form()
         lab.wait_until_healthy()
@@ -360,6 +385,7 @@ def main() -> None:
         asyncio.run(measure(lab, arguments))
     finally:
         lab.destroy()
+        notes.cleanup()
 
 
 if __name__ == "__main__":

@@ -297,7 +297,15 @@ def _stop_instances(cluster: LabCluster) -> None:
 
 def _stop_all(client: UnixClient) -> None:
     """End all instances; their files go with the directory."""
-    client.run("PUT", "/1.0/instances", {"state": {"action": "stop", "timeout": -1, "force": True}})
+
+    def stopped() -> bool:
+        # One that has just been taken over is busy for a moment longer than it takes to run again.
+        _quietly(
+            lambda: client.run("PUT", "/1.0/instances", {"state": {"action": "stop", "timeout": -1, "force": True}})
+        )
+        return all(one["status"] not in ("Running", "Frozen") for one in client.get("/1.0/instances?recursion=1"))
+
+    wait_for(stopped, "the end of the instances", timeout_s=5)
 
 
 def _quietly(action: Callable[[], Any]) -> None:

@@ -22,7 +22,7 @@ THERE_S: Final = 10.0  #: only who was heard of within this time is given a new 
 
 class CopyCandidate(Struct, frozen=True):
     """A member as placement of copies sees it. `silent_s`: since it was heard of; `domain`: what fails together with it; `instances`: how many it has;
-    `leaving_s`: since it is being evacuated."""
+    `leaving_s`: since it is being evacuated; `flaps`: it was lost again and again."""
 
     member_id: int
     silent_s: float = 0.0
@@ -30,6 +30,7 @@ class CopyCandidate(Struct, frozen=True):
     domain: str = "default"
     instances: int = 0
     leaving_s: float = 0.0
+    flaps: bool = False
 
 
 class Protected(Struct, frozen=True):
@@ -104,9 +105,11 @@ def _comes_back(candidate: CopyCandidate | None) -> bool:
 
 
 def _best(able: Iterable[CopyCandidate], load: Mapping[int, int], domains: set[str]) -> int | None:
-    """Another failure domain first, then whoever has the least to do."""
+    """Another failure domain first, then whoever has the least to do; one that flaps only if the instance would have no copy else."""
     fit = [candidate for candidate in able if candidate.silent_s < THERE_S and candidate.state == MemberState.CREATED]
-    best = min(fit, key=lambda one: (one.domain in domains, load[one.member_id], one.member_id), default=None)
+    best = min(
+        fit, key=lambda one: (one.flaps, one.domain in domains, load[one.member_id], one.member_id), default=None
+    )
     return None if best is None else best.member_id
 
 

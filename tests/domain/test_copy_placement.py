@@ -32,6 +32,12 @@ def test_a_copy_goes_to_another_failure_domain_then_to_who_has_the_least() -> No
     )
 
 
+def test_who_is_lost_again_and_again_gets_a_copy_only_if_nobody_else_can() -> None:
+    flaps = [CopyCandidate(1), CopyCandidate(2, domain="b", flaps=True)]
+    assert changes([one()], [*flaps, CopyCandidate(3, instances=9)]) == [AddCopy(7, 1, 3)]
+    assert changes([one()], flaps) == [AddCopy(7, 1, 2)]
+
+
 def test_who_is_away_for_long_is_replaced_and_then_let_go() -> None:
     assert changes([one(m2="current")], homes(m2=GONE_S - 1)) == []
     assert changes([one(m2="current")], homes(m2=GONE_S)) == [AddCopy(7, 1, 3)]

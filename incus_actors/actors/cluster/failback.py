@@ -19,6 +19,7 @@ from incus_actors.actors.cluster.heartbeat import HeartbeatTable
 from incus_actors.actors.host import Host
 from incus_actors.actors.runtime.actor import Actor
 from incus_actors.consensus.commit import DuplicateError, commit_if_current
+from incus_actors.domain.leases.flapping import Flapping
 from incus_actors.domain.leases.leases import FAILBACK
 from incus_actors.domain.members import MemberState
 from incus_actors.errors import ApiError
@@ -40,8 +41,9 @@ AGAIN_S = 600.0  #: what its server doesn't take is not sent, and perhaps stoppe
 class FailbackActor(Actor):
     """Idle unless an instance or a profile asks for it."""
 
-    def __init__(self, host: Host, heartbeats: HeartbeatTable, term: int) -> None:
+    def __init__(self, host: Host, heartbeats: HeartbeatTable, term: int, flapping: Flapping) -> None:
         self._host = host
+        self._flapping = flapping
         self._heartbeats = heartbeats
         self._term = term
         self._back_s: dict[int, float] = {}  #: member → since when it is there without a break
@@ -80,7 +82,8 @@ class FailbackActor(Actor):
             and self._heartbeats.online(one.id, me, threshold_s)
         ]
         self._back_s = {one.id: self._back_s.get(one.id, now_s) for one in there}
-        return {one.name: one.id for one in there if now_s - self._back_s[one.id] >= BACK_S}
+        steady = [one for one in there if one.id not in self._flapping.members(now_s)]
+        return {one.name: one.id for one in steady if now_s - self._back_s[one.id] >= BACK_S}
 
     async def _look(self) -> None:
         homes, away = self._homes(), dict[int, list[tuple[InstanceRecord, int]]]()

@@ -9,6 +9,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import logging
+import time
 from collections.abc import Awaitable, Callable, Collection, Mapping
 from typing import Final, TypeAlias
 
@@ -29,6 +30,7 @@ from incus_actors.consensus.api import ConsensusStatus
 from incus_actors.consensus.commit import commit_if_current
 from incus_actors.domain.generations import position
 from incus_actors.domain.instance_config import start_priority
+from incus_actors.domain.leases.flapping import Flapping
 from incus_actors.domain.leases.leases import LeaseState, Standing
 from incus_actors.domain.leases.planner import (
     Action,
@@ -83,6 +85,7 @@ class TakeoverActor(Actor):
         self._first = first
         self._planner = Planner(host.member_id())
         self._rows = LeaseRows(host)
+        self._flapping = Flapping()
         self._changed = asyncio.Event()
         self._given_ms: dict[tuple[int, int], int] = {}  #: (instance, epoch) → when we saw that it was given
         #: (instance, epoch) → member → how far its copy goes
@@ -101,9 +104,9 @@ class TakeoverActor(Actor):
                 self._changed.set()
 
         self._unsubscribe = self._host.consensus().subscribe_applied(told)
-        copies = lambda: CopyPlacementActor(self._host, self._heartbeats, self._term)  # noqa: E731
+        copies = lambda: CopyPlacementActor(self._host, self._heartbeats, self._term, self._flapping)  # noqa: E731
         await self.context.spawn_child(ChildSpec(NAME, copies, max_restarts=None))
-        homecoming = lambda: failback.FailbackActor(self._host, self._heartbeats, self._term)  # noqa: E731
+        homecoming = lambda: failback.FailbackActor(self._host, self._heartbeats, self._term, self._flapping)  # noqa: E731
         await self.context.spawn_child(ChildSpec(failback.NAME, homecoming, max_restarts=None))
         self.context.run(self._run(), name="takeover")
 
@@ -206,7 +209,8 @@ class TakeoverActor(Actor):
                     _log.warning("%s is back", self._name(member))
                 case Lose(member, losses):
                     _log.warning("%s is gone: its instances go to others", self._name(member))
-                    await self._commit(transactions.lose(member, losses, self._term))
+                    if await self._commit(transactions.lose(member, losses, self._term)):
+                        self._flapping.lost(member, time.monotonic())
                 case TakeBack(member, losses):
                     await self._commit(transactions.take_back(member, losses, self._term))
                 case Give():

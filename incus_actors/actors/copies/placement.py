@@ -23,6 +23,7 @@ from incus_actors.actors.runtime.actor import Actor
 from incus_actors.consensus.commit import commit_if_current
 from incus_actors.domain.copy_placement import AddCopy, Change, CopyCandidate, Protected, changes
 from incus_actors.domain.instance_config import is_true
+from incus_actors.domain.leases.flapping import Flapping
 from incus_actors.domain.leases.leases import AUTO, COPY, MODE, OFF, SHARED, TARGETS
 from incus_actors.domain.members import MemberState
 from incus_actors.domain.project_rules import may_name_members
@@ -44,8 +45,9 @@ SETTLE_S: Final = 0.2  #: rows that change together are looked at together
 class CopyPlacementActor(Actor):
     """Idle as long as no instance is to have copies."""
 
-    def __init__(self, host: Host, heartbeats: HeartbeatTable, term: int) -> None:
+    def __init__(self, host: Host, heartbeats: HeartbeatTable, term: int, flapping: Flapping) -> None:
         self._host = host
+        self._flapping = flapping
         self._heartbeats = heartbeats
         self._term = term
         self._changed = asyncio.Event()
@@ -174,6 +176,7 @@ class CopyPlacementActor(Actor):
         counts, now_s, members = cluster.instance_counts(database), time.monotonic(), cluster.members(database)
         leaving = [facts.id for facts in members if facts.state == MemberState.EVACUATING]
         self._leaving_s = {member: self._leaving_s.get(member, now_s) for member in leaving}
+        flapping = self._flapping.members(now_s)
         return [
             CopyCandidate(
                 facts.id,
@@ -182,6 +185,7 @@ class CopyPlacementActor(Actor):
                 facts.failure_domain,
                 counts.get(facts.id, 0),
                 now_s - self._leaving_s.get(facts.id, now_s),
+                facts.id in flapping,
             )
             for facts in members
         ]

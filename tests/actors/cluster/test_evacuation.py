@@ -6,6 +6,7 @@ Instances are entries of dictionaries, and a move is done by hand here (`Carrier
 from __future__ import annotations
 
 import asyncio
+import time
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
 from typing import Any
@@ -20,6 +21,7 @@ from incus_actors.actors.cluster.evacuation_plans import EvacuationPlans
 from incus_actors.actors.plans.actor import PlansActor
 from incus_actors.actors.runtime.actor import ChildSpec
 from incus_actors.domain.balance import Server
+from incus_actors.domain.leases.flapping import Flapping
 from incus_actors.domain.members import MemberState
 from incus_actors.errors import BadRequestError, ConflictError, MemberError
 from incus_actors.model.caller import Caller
@@ -327,8 +329,14 @@ async def test_what_asks_for_it_goes_home_when_its_server_has_been_back_for_a_wh
         for name, more in (("v1", {"user__actors__ha__failback": "auto"}), ("v2", {})):
             await here.launch(1, name, **more, volatile__evacuate__origin=home)
         term = leader.server.consensus.status().term
-        actor = lambda: failback.FailbackActor(leader.host, leader.server.heartbeats, term)  # noqa: E731
+        flapping, home_id = Flapping(), here.members[2].host.member_id()
+        for _ in range(3):
+            flapping.lost(home_id, time.monotonic())
+        actor = lambda: failback.FailbackActor(leader.host, leader.server.heartbeats, term, flapping)  # noqa: E731
         await leader.server.actors.start_child(ChildSpec("failback", actor))
+        await until(lambda: len(looks) > 3)
+        assert not plan_queries.plans(leader.database) + here.carrier.moved, "its server was lost three times"
+        monkeypatch.setattr(flapping, "members", lambda _now_s: set())
         await until(lambda: here.carrier.moved == ["v1"])
         await until(lambda: not plan_queries.plans(leader.database))
         assert here.places() == {"v1": "2", "v2": "1"}

@@ -11,6 +11,7 @@ from instance_kit import machines
 
 from incus_actors.actors.copies.placement import CopyPlacementActor
 from incus_actors.actors.instances.copies import SharedPools
+from incus_actors.domain.leases.flapping import Flapping
 
 
 @pytest.mark.skipif(os.geteuid() != 0, reason="unpacks images with owners: run as root")
@@ -30,7 +31,7 @@ async def test_a_project_has_copies_only_where_it_may_have_instances(tmp_path: P
             )
         await machine.execute("INSERT INTO cluster_groups (id, name, description) VALUES (9, 'theirs', '')")
         await machine.execute("INSERT INTO nodes_cluster_groups (node_id, group_id) VALUES (3, 9)")
-        placement = CopyPlacementActor(machine.host, machine.server.heartbeats, 1)
+        placement = CopyPlacementActor(machine.host, machine.server.heartbeats, 1, Flapping())
 
         def able() -> frozenset[int]:
             with machine.database.snapshot() as snapshot:

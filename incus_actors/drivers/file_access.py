@@ -21,8 +21,8 @@ from msgspec import Struct
 
 from incus_actors.drivers.base import DriverError, IdMapEntry
 from incus_actors.drivers.child import Conversation, Field, helper_argv
-from incus_actors.errors import BadRequestError, NotFoundError
-from incus_actors.tasks import let_others
+from incus_actors.errors import ApiError, BadRequestError, NotFoundError
+from incus_actors.tasks import let_others, spawn
 
 CHUNK_BYTES = 1 << 18
 NAMES_BYTES_MAX = 4 << 20  #: of one directory: it costs the daemon some 30 times as much memory
@@ -183,14 +183,41 @@ async def names(listing: AsyncIterator[bytes]) -> list[str]:
 
 async def write(helper: FileHelper, new: NewFile, body: AsyncIterator[bytes]) -> None:
     """Give a "put" helper what it is to write, and wait until it is there. Raises NotFoundError, DriverError."""
-    if new.kind == "file":
-        await helper.ask()
-        with contextlib.suppress(ConnectionError):  # it says why it went away
-            async for chunk in body:
-                helper.writer.write(chunk)
-                await helper.writer.drain()
-            helper.writer.write_eof()
     await helper.ask()
+    if new.kind != "file":
+        return
+    outcome = spawn(_problem(helper), name="outcome of a file")  # it comes early when the disk is full
+    try:
+        async for chunk in body:
+            if outcome.done() or not await _given(helper, chunk):
+                break
+        else:
+            with contextlib.suppress(OSError):  # it says why it went away
+                helper.writer.write_eof()
+        problem = await outcome
+    finally:
+        outcome.cancel()
+    if problem is not None:
+        raise problem
+
+
+async def _given(helper: FileHelper, chunk: bytes) -> bool:
+    """Return whether a helper still takes bytes."""
+    try:
+        helper.writer.write(chunk)
+        await helper.writer.drain()
+    except ConnectionError:
+        return False
+    return True
+
+
+async def _problem(helper: FileHelper) -> ApiError | None:
+    """Return what its next message says has gone wrong."""
+    try:
+        await helper.ask()
+    except ApiError as error:
+        return error
+    return None
 
 
 def path_fields(path: str) -> list[Field]:

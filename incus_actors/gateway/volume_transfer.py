@@ -6,6 +6,7 @@ Owns the private requests `GET /internal/storage-volumes/<id>/stream`, whose fra
 
 from __future__ import annotations
 
+import json
 from collections.abc import AsyncIterator, Mapping, Sequence
 from contextlib import AbstractAsyncContextManager, asynccontextmanager
 from typing import TYPE_CHECKING
@@ -54,8 +55,7 @@ class MemberVolumes:
                 url, ssl=self._forwarder.tls(), timeout=timeout, read_bufsize=_CHUNK_BYTES
             ) as response:
                 if response.status != 200:
-                    text = (await response.content.read(300)).decode(errors="replace")
-                    raise MemberError(f"Member {member_id} answered {response.status}: {text}")
+                    raise MemberError(f"The source failed: {_reason(await response.read())}")
                 with streaming():
                     yield _reported(response.content.iter_chunked(_CHUNK_BYTES), member_id)
         except (aiohttp.ClientConnectorError, aiohttp.ServerTimeoutError, TimeoutError) as error:
@@ -87,6 +87,14 @@ class MemberVolumes:
     ) -> AbstractAsyncContextManager[AsyncIterator[bytes]]:
         """Open the volume of an instance that leaves another member: an OpenDeparture. Raises MemberError."""
         return self(member_id, StreamRequest(0, tuple(forms), departure=departure))
+
+
+def _reason(answer: bytes) -> str:
+    """Return the text of an error envelope; of anything else its beginning."""
+    try:
+        return str(json.loads(answer)["error"])
+    except (ValueError, KeyError, TypeError):
+        return answer[:300].decode(errors="replace")
 
 
 async def _reported(chunks: AsyncIterator[bytes], member_id: int) -> AsyncIterator[bytes]:

@@ -6,13 +6,20 @@ servers; must never mistake a broken connection for an end.
 
 from __future__ import annotations
 
+from collections.abc import AsyncIterator
+from contextlib import asynccontextmanager
+from typing import Self
+
 from aiohttp import ClientWebSocketResponse, WSMsgType, web
 
+from incus_actors.errors import ApiError
 from incus_actors.tasks import let_others
 
 FRAME_BYTES = 64 << 10
 SHORT_BYTES = 1 << 10  #: a stranger may send thousands at once
 SHORT_AT_ONCE = 16
+_FAILED = 4000  #: the code of a close frame whose text says why
+_REASON_BYTES_MAX = 123  #: what such a frame holds
 
 
 class WebSocketWire:
@@ -21,6 +28,15 @@ class WebSocketWire:
     def __init__(self, ws: web.WebSocketResponse | ClientWebSocketResponse) -> None:
         self._ws = ws
         self._short = 0  #: messages, since others had their turn
+
+    @asynccontextmanager
+    async def telling(self) -> AsyncIterator[Self]:
+        """Hand an ApiError of the block to the other side, whose `receive` raises with its text, and hang up."""
+        try:
+            yield self
+        except ApiError as error:
+            reason = str(error).encode(errors="replace")[:_REASON_BYTES_MAX].decode(errors="ignore")
+            await self._ws.close(code=_FAILED, message=reason.encode())
 
     async def send(self, data: bytes) -> None:
         """Send some bytes. Raises ConnectionError."""
@@ -42,4 +58,6 @@ class WebSocketWire:
             return bytes(message.data)
         if message.type is WSMsgType.TEXT:
             return None
+        if message.type is WSMsgType.CLOSE and message.data == _FAILED:
+            raise ConnectionResetError(message.extra)
         raise ConnectionResetError("the other side has closed the connection")

@@ -11,6 +11,7 @@ from drivers_kit import stream
 from msgspec.structs import replace
 
 from incus_actors.drivers import cgroups, file_access
+from incus_actors.drivers.base import DriverError
 from incus_actors.drivers.file_access import NewFile, new_fields, path_fields
 from incus_actors.drivers.lxc.config import files_group
 from incus_actors.errors import BadRequestError, NotFoundError
@@ -181,3 +182,19 @@ async def test_half_a_file_is_not_taken_for_a_whole_one_when_the_instance_stops(
     await machine.driver.stop(spec, force=True)
     with pytest.raises(BadRequestError, match="stopped or removed"):
         [chunk async for chunk in file_access.content(helper)]
+
+
+async def test_a_push_that_does_not_fit_says_so_and_ends(lxc_machine):
+    spec = await lxc_machine.create("f7")
+    await lxc_machine.driver.start(spec)
+    assert (await lxc_machine.run(spec, "sh", "-c", "mkdir /m && mount -t tmpfs -o size=64k none /m"))[0] == 0
+
+    async def endless():
+        while True:
+            yield bytes(1 << 20)
+
+    new = NewFile("/m/f")
+    helper = await lxc_machine.driver.files(spec, "put", new_fields(new))
+    with pytest.raises(DriverError, match="no space left on device"):
+        await file_access.write(helper, new, endless())
+    await helper.close()

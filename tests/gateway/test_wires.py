@@ -6,8 +6,11 @@ import asyncio
 from types import SimpleNamespace
 from typing import Any
 
-from aiohttp import WSMsgType
+import pytest
+from aiohttp import WSMsgType, web
+from aiohttp.test_utils import RawTestServer, TestClient
 
+from incus_actors.errors import NotFoundError
 from incus_actors.gateway import wires
 from incus_actors.gateway.wires import WebSocketWire
 from incus_actors.tasks import let_others, spawn
@@ -33,3 +36,16 @@ async def test_messages_of_a_byte_keep_nobody_waiting() -> None:
     waiting.cancel()
     await asyncio.wait([waiting])
     assert turns >= 18
+
+
+async def test_the_other_side_hears_why_it_has_ended() -> None:
+    async def failing(request: Any) -> web.WebSocketResponse:
+        ws = web.WebSocketResponse()
+        await ws.prepare(request)
+        async with WebSocketWire(ws).telling():
+            raise NotFoundError("gone " + "ä" * 200)
+        return ws
+
+    async with TestClient(RawTestServer(failing)) as client, client.ws_connect("/") as ws:
+        with pytest.raises(ConnectionError, match=r"^gone ä+$"):
+            await WebSocketWire(ws).receive()

@@ -249,6 +249,9 @@ def main() -> None:
             send(
                 control.fileno(), error=f"{where}{(error.strerror or str(error)).lower()}", errno=str(error.errno or 0)
             )
+            # Were we gone while the daemon still writes, its connection would end before it has read the reason.
+            while command is put and control.recv(CHUNK_BYTES):
+                pass
     except Exception as error:  # a traceback would look for our source in the instance
         with contextlib.suppress(OSError):
             send(control.fileno(), error=f"{type(error).__name__}: {error}")

@@ -13,9 +13,12 @@ from contextlib import aclosing
 from msgspec import Struct
 
 from incus_actors.drivers.base import DriverError
+from incus_actors.errors import ApiError
 
 _MAGIC = b"IAvolume1"
 _END = b"\xff\xff\xff\xffend."
+_FAILED = b"\xff\xff\xff\xfe"  #: instead of the size of a piece; the reason follows with its own
+_REASON_BYTES_MAX = 4 << 10
 _PIECE_BYTES_MAX = 8 << 20
 _HEAD_BYTES_MAX = 8 << 20
 HELD = "The stream of a volume"
@@ -45,6 +48,18 @@ async def pack(head: Head, open_item: Open) -> AsyncGenerator[bytes, None]:
         yield bytes(4)
         before = item
     yield _END
+
+
+async def with_reason(frames: AsyncGenerator[bytes, None]) -> AsyncGenerator[bytes, None]:
+    """Yield what `pack` does, for a reader that can't see our exceptions: an ApiError after the head ends the stream with its text."""
+    async with aclosing(frames):
+        yield await anext(frames)
+        try:
+            async for frame in frames:
+                yield frame
+        except ApiError as error:
+            reason = str(error).encode(errors="replace")[:_REASON_BYTES_MAX]
+            yield _FAILED + len(reason).to_bytes(4, "big") + reason
 
 
 class Unpacking:
@@ -100,7 +115,11 @@ class Unpacking:
 
     async def _rest(self) -> AsyncIterator[bytes]:
         while self._open:
-            size = int.from_bytes(await self._take(4), "big")
+            mark = await self._take(4)
+            if mark == _FAILED:
+                size = min(int.from_bytes(await self._take(4), "big"), _REASON_BYTES_MAX)
+                raise DriverError(f"The source failed: {(await self._take(size)).decode(errors='replace')}")
+            size = int.from_bytes(mark, "big")
             if size > _PIECE_BYTES_MAX:
                 raise DriverError(f"{HELD} is damaged")
             if not size:

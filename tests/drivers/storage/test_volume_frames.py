@@ -6,7 +6,7 @@ import pytest
 from drivers_kit import stream
 
 from incus_actors.drivers.base import DriverError
-from incus_actors.drivers.storage.volume_frames import Head, Unpacking, pack
+from incus_actors.drivers.storage.volume_frames import Head, Unpacking, pack, with_reason
 from incus_actors.errors import MemberError
 
 CONTENT = {"s1": b"one" * 1000, "s2": b"", "": b"\xff\xff\xff\xffend." * 5}
@@ -101,3 +101,16 @@ async def test_what_goes_wrong_with_an_item_goes_through():
     with pytest.raises(MemberError, match="disk broke"):
         async for _ in pack(Head("raw", ("",)), broken):
             pass
+
+
+async def test_why_the_source_failed_is_in_its_stream():
+    async def item(_name: str, _before: str):
+        yield b"some"
+        raise DriverError("the disk is gone")
+
+    incoming = Unpacking(with_reason(pack(Head("tar", ("",)), item)))
+    await incoming.head()
+    _, pieces = await anext(incoming.parts())
+    assert await anext(pieces) == b"some"
+    with pytest.raises(DriverError, match=r"^The source failed: the disk is gone$"):
+        await anext(pieces)

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 from aiohttp import hdrs, web
 
+from incus_actors.drivers.storage.volume_frames import with_reason
 from incus_actors.errors import BadRequestError, MemberError, NotFoundError
 from incus_actors.gateway.volume_transfer import SOCKET_PATH, STREAM_PATH, WIRE_PATH, read_request
 from incus_actors.gateway.websockets import accept_websocket
@@ -168,14 +169,15 @@ async def post_volume(request: web.Request) -> web.StreamResponse:
 async def send_to_member(request: web.Request) -> web.StreamResponse:
     """The bytes of a volume for another member."""
     wanted = read_request(request.match_info["id"], request.query)
-    return await send_chunks(request, use_cases(request).sender.open(wanted))
+    return await send_chunks(request, with_reason(use_cases(request).sender.open(wanted)))
 
 
 async def refresh_member(request: web.Request) -> web.StreamResponse:
     """The files of a volume for another member that has most of them: a websocket between the two rsyncs."""
     wanted = read_request(request.match_info["id"], request.query)
     ws = await accept_websocket(request)
-    await use_cases(request).files.send(wanted.volume_id, wanted.snapshot, WebSocketWire(ws))
+    async with WebSocketWire(ws).telling() as wire:
+        await use_cases(request).files.send(wanted.volume_id, wanted.snapshot, wire)
     return ws
 
 

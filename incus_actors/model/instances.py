@@ -233,6 +233,16 @@ class InstancePost(
     config: Config | None = None
     devices: Devices | None = None
     profiles: list[str] | None = None
+    #: The same as everything else in the API is spelled; Go reads both.
+    plain_config: Config | None = msgspec.field(default=None, name="config")
+    plain_devices: Devices | None = msgspec.field(default=None, name="devices")
+    plain_profiles: list[str] | None = msgspec.field(default=None, name="profiles")
+
+    def __post_init__(self) -> None:
+        """Take either spelling."""
+        self.config = self.config or self.plain_config
+        self.devices = self.devices or self.plain_devices
+        self.profiles = self.plain_profiles if self.profiles is None else self.profiles
 
 
 class InstanceStatePut(msgspec.Struct, kw_only=True):

@@ -59,12 +59,12 @@ async def _nothing(_change: InstanceChange) -> Transaction:
 
 
 class MoveOptions(Struct, frozen=True):
-    """What only the one who begins a move can give. `sent`: told the size of each piece. `change`: what the instance becomes
-    with its new place; None: what it is. `instance_only`: without its snapshots. `besides`: what must be in the transaction of such a
+    """What only the one who begins a move can give. `sent`: told the size of each piece. `change`: returns what the instance
+    becomes with its new place, from what it is by then; None: it stays what it is. `instance_only`: without its snapshots. `besides`: what must be in the transaction of such a
     change, by the state of that moment. `live`: a machine goes with its memory, and runs on."""
 
     sent: Callable[[int], None]
-    change: InstanceChange | None = None
+    change: Callable[[InstanceRecord], InstanceChange | None] | None = None
     instance_only: bool = False
     besides: Callable[[InstanceChange], Awaitable[Transaction]] = _nothing
     live: bool = False
@@ -145,7 +145,7 @@ class MovePlans:
             raise NotFoundError("Project not found")
         if to == host.member_id():
             await asyncio.to_thread(backup_files.share, host.directory, old_volume_id, int(volume_id))
-        change = self._change(host.record(record.id), options.change, volume.pool.name, work.details[POOL])
+        change = self._change(host.record(record.id), options, volume.pool.name, work.details[POOL])
         switch = transactions.switch(
             record.id,
             record.node_id,
@@ -230,10 +230,9 @@ class MovePlans:
             raise MemberError("Failed getting instance pool: Instance storage pool not found")
         return found.id
 
-    def _change(
-        self, record: InstanceRecord, wanted: InstanceChange | None, old_pool: str, pool: str
-    ) -> InstanceChange | None:
+    def _change(self, record: InstanceRecord, options: MoveOptions, old_pool: str, pool: str) -> InstanceChange | None:
         """Return what the instance becomes: what was asked for; in another pool, with a root disk of its own that says so."""
+        wanted = None if options.change is None else options.change(record)
         if wanted is not None or pool == old_pool:
             return wanted
         name, root = root_disk(record.expanded_devices)

@@ -58,7 +58,7 @@ LANDED_S = 700.0
 
 
 class Move(Struct, frozen=True):
-    """A move that was checked. `pool` "": that of the same name; `change`: what the instance becomes besides; `origin`: the member that an
+    """A move that was checked. `pool` "": that of the same name; `change`: the request, if it changes the instance besides; `origin`: the member that an
     evacuation takes it from; `live`: a machine goes with its memory."""
 
     instance_id: int
@@ -66,7 +66,7 @@ class Move(Struct, frozen=True):
     project: str
     name: str
     pool: str = ""
-    change: InstanceChange | None = None
+    change: InstancePost | None = None
     instance_only: bool = False
     origin: str = ""
     live: bool = False
@@ -114,7 +114,9 @@ class InstanceMoveService:
             raise BadRequestError("Requested storage pool is the same as current pool")
         pool = post.pool or pool
         change = self._change(record, post, to_project, pool)
-        move = Move(record.id, member_id, to_project, to_name, pool, change, post.instance_only)
+        move = Move(
+            record.id, member_id, to_project, to_name, pool, None if change is None else post, post.instance_only
+        )
         if change is not None:
             await nics.check_change(self._host, record, self._after(database, move, change))
         return self._live(record, move) if post.live and live.is_possible(self._host, record) else move
@@ -230,7 +232,7 @@ class InstanceMoveService:
         }
         options = MoveOptions(
             counter(record.name, report),
-            move.change,
+            None if (post := move.change) is None else lambda now: self._change(now, post, move.project, move.pool),
             move.instance_only,
             lambda change: self._room(move, change),
             move.live,

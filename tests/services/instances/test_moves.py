@@ -7,6 +7,7 @@ import errno
 import os
 import shutil
 
+import msgspec
 import pytest
 from files_kit import check_strange_files, strange_files
 from instance_kit import ignore, machines, served, until
@@ -334,3 +335,16 @@ async def test_a_rename_into_a_name_that_was_taken_meanwhile_leaves_both_as_they
         await actor.ask(Rename("c2"), deadline_s=10)  # as if c2 had come behind the check
     assert (content(first).read_text(), content(first, "c2").read_text()) == ("x", "theirs")
     await settled(first)
+
+
+async def test_what_it_is_to_become_is_added_to_what_it_is_by_then(pair):
+    """A key that was accepted between the check of a move and its beginning was lost; `config` in small letters was ignored."""
+    first, second = pair
+    await first.create("c1")
+    post = msgspec.json.decode(b'{"migration": true, "config": {"user.moved": "1"}}', type=InstancePost)
+    move = await first.instances.moves.check("default", "c1", post, "node2")
+    async with served(first) as api:
+        assert (await api("PATCH", ONE, {"config": {"user.between": "1"}}))[0] == 200
+    await first.instances.moves.move(move, ignore)
+    await settled(first, second)
+    assert {"user.moved", "user.between"} <= second.config("c1").keys()

@@ -36,6 +36,8 @@ seccomp_sandbox = 0
 _DAEMON = """auth_unix_rw = "none"
 unix_sock_rw_perms = "0600"
 host_uuid = "{}"
+max_workers = 1024
+max_client_requests = 1024
 """
 #: Looked up by libvirt when it starts, though no machine runs as that.
 _USER = "libvirt-qemu"

@@ -323,8 +323,8 @@ class QemuDriver(Migrating, ExitWatches[RunningMachine]):
 
     async def screenshot(self, spec: InstanceSpec) -> bytes:
         """Return what it shows, as PNG. Raises BadRequestError, DriverError."""
-        self._up(spec)
-        return await self._hypervisor.with_domain(spec.disk_name, picture)
+        async with self._up(spec).turn:  # however many are asked for, one thread waits for this machine
+            return await self._hypervisor.with_domain(spec.disk_name, picture)
 
     # --- across restarts and names --------------------------------------------------------------------------
 

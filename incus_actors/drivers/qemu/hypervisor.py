@@ -32,7 +32,9 @@ LOOK_S: Final = 0.05
 ALIVE_S: Final = 20.0
 AGAIN_S: Final = 1.0
 AGAIN_S_MAX: Final = 60.0
-_THREADS: Final = 8  #: calls side by side: machines that start and stop together
+#: Calls side by side, here and in libvirtd (helpers/libvirtd_helper.py); threads are made when they are needed. A guest can keep a call
+#: waiting for long, by not letting go of a device: there must be enough for every machine.
+_THREADS: Final = 1024
 
 
 def run_directory(directory: Path) -> Path:

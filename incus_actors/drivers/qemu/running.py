@@ -45,7 +45,7 @@ class RunningMachine:
         self.stops = 0  #: calls of `stop` under way: an end is no surprise then
         self.frozen = False
         self.holders = 0  #: who has it stand still for a moment
-        self.turn = asyncio.Lock()  #: of whoever has it stand still, or go on
+        self.turn = asyncio.Lock()  #: of whoever has it stand still, or go on, or takes its picture
         self.socket_wanted = asyncio.Event()  #: its virtual socket may be plugged in again
         self.keeper: asyncio.Task[None] | None = None  #: of that
         self.ended: asyncio.Future[None] = asyncio.get_running_loop().create_future()

@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import asyncio
 import subprocess
+import threading
 from collections.abc import AsyncIterator
 from pathlib import Path
 
@@ -94,7 +95,11 @@ async def test_a_machine_has_what_it_was_given_and_hears_its_power_button(driver
     assert told.startswith("8192\n")
     assert "0000:06:00.0" in told
 
-    # so does a processor
+    # calls that guests keep waiting, by not letting go of devices, keep nobody else waiting
+    together = threading.Barrier(40)
+    await asyncio.gather(*(driver._hypervisor.call(lambda _: together.wait(BOOT_S)) for _ in range(together.parties)))
+
+    # a processor comes while it runs
     spec = replace(spec, config={**spec.config, "limits.cpu": "2"})
     await driver.apply_limits(spec)
     online = "until echo 1 >/sys/devices/system/cpu/cpu1/online; do usleep 100000; done; nproc"

@@ -109,6 +109,14 @@ def check_new_limits(name: str, old: Config, new: Config, present: Iterable[Subj
             raise MemberError(f'"{key}" is too low: current total is "{_printed(key, total)}"')
 
 
+def larger(key: str, one: str, other: str) -> str:
+    """Return the value of a limit that counts for more; `one` if they can't be compared."""
+    try:
+        return other if _parsed(key, other) > _parsed(key, one) else one
+    except ValueError:
+        return one
+
+
 def _changed(key: str, old: Config, new: Config) -> str:
     return "" if old.get(key) == new.get(key) else new.get(key, "")
 
@@ -145,6 +153,8 @@ def _amount(project: str, key: str, subject: Subject) -> int:
     of_disks = key == "limits.disk" or key.startswith(POOL_LIMIT)
     if subject.type == VOLUME and not of_disks:
         return 0
+    if key == "limits.processes" and subject.type == "virtual-machine":
+        return 0  # it has no such key, and its processes are not the host's
     if key == _INSTANCES or key in _COUNTS:
         return int(_COUNTS.get(key, subject.type) == subject.type)
     pool, size = disk_of(subject)

@@ -231,3 +231,8 @@ def test_what_a_change_takes():
     returning = replace(old, becomes=one(limits__memory="9GiB", limits__cpu="1"))
     with pytest.raises(MemberError, match="Reached maximum aggregate value"):
         limits.check_aggregates("p", project, [returning, *rest])
+
+
+def test_machines_need_no_limit_of_processes() -> None:
+    """They can't be given one."""
+    limits.check_aggregates("p", {"limits.processes": "9"}, [one(limits__processes="9"), one("v", "virtual-machine")])

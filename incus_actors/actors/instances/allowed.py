@@ -11,9 +11,12 @@ import time
 from typing import Final
 
 from incus_actors.actors.host import Host
+from incus_actors.domain.instance_config import HELD
+from incus_actors.domain.project_limits import larger
 from incus_actors.domain.project_rules import Subject, check_restrictions, restricted
+from incus_actors.drivers.base import RunStatus
 from incus_actors.errors import BadRequestError, MemberError
-from incus_actors.state.queries import projects
+from incus_actors.state.queries import instances, projects
 from incus_actors.state.queries.instances import InstanceRecord
 
 AUTORESTARTS: Final = 10  #: boot.autorestart: so many within AUTORESTARTS_S
@@ -49,6 +52,25 @@ def check_allowed(host: Host, record: InstanceRecord) -> None:
         raise BadRequestError(str(error)) from None
     if restricted(config) and config.get("restricted.containers.lowlevel") != "allow":
         _check_kernel_limits(record)
+
+
+def held_keys(host: Host, record: InstanceRecord, *, starting: bool = False) -> dict[str, str | None]:
+    """Return the keys to be set that say what an instance can use, now that it has stopped or was given the limits of `record`.
+
+    Its project counts that (services/projects/guard.py). A machine gives memory back only if it likes, and can take it again.
+    """
+    database = host.database()
+    project, noted = projects.project(database, record.project), instances.volatile(database, record.id)
+    runs = host.status(record) is not RunStatus.STOPPED
+    found: dict[str, str | None] = {}
+    for key, hidden in HELD.items():
+        counted = runs and project is not None and project.config.get(key)
+        value = record.expanded_config.get(key, "") if counted else ""
+        if value and not starting and (record.type, key) == ("virtual-machine", "limits.memory"):
+            value = larger(key, value, noted.get(hidden, ""))
+        if value != noted.get(hidden, ""):
+            found[hidden] = value or None
+    return found
 
 
 def _check_kernel_limits(record: InstanceRecord) -> None:

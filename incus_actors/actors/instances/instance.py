@@ -15,7 +15,7 @@ from msgspec.structs import replace
 
 from incus_actors.actors.host import STORAGE_PATH, Host, check_free, source_of
 from incus_actors.actors.instances import disks, idmaps, nics
-from incus_actors.actors.instances.allowed import Autorestarts, check_allowed
+from incus_actors.actors.instances.allowed import Autorestarts, check_allowed, held_keys
 from incus_actors.actors.instances.clean_stop import CleanStop
 from incus_actors.actors.instances.messages import (
     AwaitStop,
@@ -249,6 +249,7 @@ class InstanceActor(Actor):
             **({SAVED: None} if record.stateful else {}),
             "volatile.idmap.current": record.config.get("volatile.idmap.next"),
             **nics.running_keys(self._host, record, state.network),
+            **held_keys(self._host, record, starting=True),
         }
         try:
             await self._set_keys(keys, last_used_at=self._host.now())
@@ -338,6 +339,7 @@ class InstanceActor(Actor):
         if not keep_power:
             gone = nics.running_keys(self._host, record, None)
             keys = {**keys, _POWER: "STOPPED", "volatile.last_state.ready": "false", **gone}
+            keys |= held_keys(self._host, record)
         if keys:
             self._record_later(keys)  # if it can't be now
             await self._set_keys({})
@@ -358,7 +360,8 @@ class InstanceActor(Actor):
                 await self._host.driver.stop(self._host.spec_or_less(record), force=True)
             else:
                 await self._clean_or_killed(record, message.timeout_s, clean)
-            await self._start(record, message.caller, action="instance-restarted")
+            # Read again: its profiles may have changed while it stopped.
+            await self._start(self._ready(), message.caller, action="instance-restarted")
         finally:
             self._clean_stop = None
             clean.done.set()

@@ -13,6 +13,7 @@ from msgspec.structs import replace
 
 from incus_actors.actors.host import STORAGE_PATH, Host
 from incus_actors.actors.instances import disks, idmaps, nics
+from incus_actors.actors.instances.allowed import held_keys
 from incus_actors.actors.instances.messages import Update
 from incus_actors.actors.instances.profile_update import ProfileUpdate, check_stopped
 from incus_actors.actors.runtime.system import ActorSystem
@@ -72,6 +73,7 @@ class Updates:
             self.profiles.took(after)
             self._host.guests.changed(after)
             await self._note_nics(after)
+        await self._note_held(after)
 
     async def _check_config(self, before: InstanceRecord, after: InstanceRecord) -> None:
         """Raise BadRequestError "Invalid config: …" for new values that this machine can't honour."""
@@ -93,6 +95,10 @@ class Updates:
         network = (await self._host.driver.state(self._host.status_spec(record))).network if running else None
         keys = nics.running_keys(self._host, record, network)
         if keys:
+            await self._host.commit(transactions.set_keys(record.id, record.node_id, keys))
+
+    async def _note_held(self, record: InstanceRecord) -> None:
+        if keys := held_keys(self._host, record):
             await self._host.commit(transactions.set_keys(record.id, record.node_id, keys))
 
     async def _follow(self, record: InstanceRecord) -> None:
@@ -153,11 +159,13 @@ class Updates:
                 if devices:
                     await check_stopped(self._host, record, devices)
                     await self._note_nics(record, running=False)
+                await self._note_held(record)
                 return problem
             record = await nics.with_volatile(self._host, self._system(), record)
             await self.profiles.follow(record)
             self._host.guests.changed(record)
             await self._note_nics(self.profiles.wanted(record))
+            await self._note_held(record)
         except ApiError as error:
             _log.warning("instance %d doesn't follow its profiles: %s", instance_id, error)
             return str(error)

@@ -15,6 +15,7 @@ from msgspec.structs import replace
 from incus_actors.actors.instances.snapshot_plans import NAME, RESTORE
 from incus_actors.domain import project_limits as limits
 from incus_actors.domain import project_rules as rules
+from incus_actors.domain.instance_config import HELD
 from incus_actors.domain.instances import ProfileLayer, expand_config, expand_devices, is_root_disk
 from incus_actors.domain.leases.leases import MODE
 from incus_actors.domain.project_rules import Subject
@@ -102,7 +103,18 @@ def _instances(db: Reader, project: str) -> dict[str, Subject]:
                 config, devices = expand_config(record.layers, row.config), expand_devices(record.layers, row.devices)
                 becomes = Subject(record.name, record.type, config, devices)
                 found[record.name] = replace(found[record.name], becomes=becomes)
-    return found
+    return {one.name: one for one in _with_held(db, project, found.values())}
+
+
+def _with_held(db: Reader, project: str, instances: Iterable[Subject]) -> list[Subject]:
+    """Return them with the memory and processors that they can still use: a limit that is lowered is not always obeyed."""
+    found = {one.name: one for one in instances}
+    for key, hidden in HELD.items():
+        for name, held in size_queries.left(db, project, hidden).items():
+            one = found.get(name)
+            if one is not None and key in one.config and limits.larger(key, one.config[key], held) != one.config[key]:
+                found[name] = replace(one, config={**one.config, key: held})
+    return list(found.values())
 
 
 def _with_disk(subject: Subject, left: str) -> Subject:
@@ -175,7 +187,7 @@ def _take_for_instances(
     rest = [one for name, one in instances.items() if name not in old]
     before = [instances[name] for name in old if name in instances]
     return joined(
-        _take(db, project, new, before, [*rest, *_volumes(db, project.id).values()]),
+        _take(db, project, _with_held(db, project.name, new), before, [*rest, *_volumes(db, project.id).values()]),
         transactions.changed(transactions.counter(project.id, transactions.INSTANCES)),
         transactions.unchanged(project.profiles, project.taken),
     )

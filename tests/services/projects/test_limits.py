@@ -6,9 +6,11 @@ import asyncio
 import os
 
 import pytest
-from instance_kit import ignore, machines
+from instance_kit import ignore, machines, served, until
 
 from incus_actors.domain.instances import ProfileLayer
+from incus_actors.drivers.base import DriverError, RunStatus
+from incus_actors.drivers.instances import InstanceDrivers
 from incus_actors.errors import ApiError, MemberError
 from incus_actors.model.instances import InstancePatch, InstancePost, InstanceSnapshotsPost, InstanceSource
 from incus_actors.model.transaction import joined
@@ -17,6 +19,7 @@ from incus_actors.services.projects import guard
 from incus_actors.services.storage.volume_tools import VolumeAddress
 from incus_actors.state.queries import instances as queries
 from incus_actors.state.queries.projects import usage
+from incus_actors.tasks import spawn
 
 pytestmark = pytest.mark.skipif(os.geteuid() != 0, reason="volumes belong to root")
 
@@ -144,3 +147,57 @@ async def test_memory_can_not_be_limited_while_instances_have_soft_limits(machin
     with pytest.raises(MemberError, match=r'^Conflict detected when changing "limits\.memory" in project "default"'):
         guard.check_project(machine.database, "default", tenant, eight)
     guard.check_project(machine.database, "default", eight, nine)
+
+
+async def profile_memory(machine, size: str) -> None:
+    """Change the default profile."""
+    sql = (
+        "INSERT INTO profiles_config (profile_id, key, value) VALUES (1, 'limits.memory', ?)"
+        " ON CONFLICT (profile_id, key) DO UPDATE SET value = excluded.value"
+    )
+    await machine.execute(sql, size, topic="profiles")
+
+
+async def test_memory_counts_until_the_instance_has_given_it_back(machine) -> None:
+    """A profile lowered the limit of a container that had filled its memory: it kept it, and the project could have it again."""
+    await limit(machine, limits__memory="6GiB")
+    await profile_memory(machine, "2GiB")
+    await machine.create("big", source=InstanceSource(type="none"), start=True)
+    machine.driver.fail["apply_limits"] = DriverError("it is in use")
+    await profile_memory(machine, "1GiB")
+    await until(lambda: not machine.driver.fail)
+    more, less = {"config": {"limits.memory": "2GiB"}}, {"config": {"limits.memory": "1GiB"}}
+    async with served(machine) as api:
+        assert "Reached maximum aggregate" in (await api("PATCH", "/1.0/instances/c1", more))[1]
+        assert (await api("PATCH", "/1.0/instances/big", less))[0] == 200
+        assert (await api("PATCH", "/1.0/instances/c1", more))[0] == 200
+
+
+async def test_a_machine_counts_with_the_memory_that_it_began_with(machine) -> None:
+    """Its guest needn't give any back."""
+    await limit(machine, limits__memory="4GiB")
+    await machine.execute("UPDATE instances SET type = 1 WHERE name = 'c2'")
+    machine.host.driver = InstanceDrivers({"container": machine.driver, "virtual-machine": machine.driver})
+    machine.driver.running["c2"] = RunStatus.RUNNING
+    more = {"config": {"limits.memory": "1536MiB"}}
+    async with served(machine) as api:
+        for size in ("1GiB", "512MiB"):
+            assert (await api("PATCH", "/1.0/instances/c2", {"config": {"limits.memory": size}}))[0] == 200
+        assert "Reached maximum aggregate" in (await api("PATCH", "/1.0/instances/c1", more))[1]
+        assert (await api("PUT", "/1.0/instances/c2/state", {"action": "stop", "force": True}))[0] == 200
+        assert (await api("PATCH", "/1.0/instances/c1", more))[0] == 200
+
+
+async def test_a_restart_begins_with_the_profiles_of_that_moment(machine) -> None:
+    """It began with those of before its stop, which the tenant can drag out."""
+    await machine.create("c5", source=InstanceSource(type="none"), start=True)
+    stopping = machine.driver.hold["stop"] = asyncio.Event()
+    started: list[str] = []
+    machine.host.on_started = lambda record: started.append(record.expanded_config.get("limits.memory", ""))
+    async with served(machine) as api:
+        restart = spawn(api("PUT", "/1.0/instances/c5/state", {"action": "restart"}), name="restart")
+        await until(lambda: "stop c5" in machine.driver.calls)
+        await profile_memory(machine, "64MiB")
+        stopping.set()
+        assert (await restart)[0] == 200
+    assert started == ["64MiB"]

@@ -7,7 +7,7 @@ from __future__ import annotations
 
 import asyncio
 import os
-from collections.abc import AsyncGenerator
+from collections.abc import AsyncGenerator, Awaitable, Callable
 from contextlib import aclosing
 from pathlib import Path
 
@@ -15,6 +15,8 @@ from aiohttp import web
 
 from incus_actors.errors import NotFoundError
 from incus_actors.gateway.image_transfer import write_file
+from incus_actors.gateway.websockets import accept_websocket
+from incus_actors.gateway.wires import WebSocketWire
 from incus_actors.memory import streaming
 
 BYTES = "application/octet-stream"
@@ -33,6 +35,14 @@ async def send_chunks(request: web.Request, chunks: AsyncGenerator[bytes, None])
                 await response.write(chunk)
     await response.write_eof()
     return response
+
+
+async def send_by_wire(request: web.Request, send: Callable[[WebSocketWire], Awaitable[None]]) -> web.StreamResponse:
+    """Answer with a websocket, through which `send` talks. The other side is told why that has failed."""
+    ws = await accept_websocket(request)
+    async with WebSocketWire(ws).telling() as wire:
+        await send(wire)
+    return ws
 
 
 async def send_file(request: web.Request, path: Path) -> web.StreamResponse:

@@ -6,6 +6,8 @@ rows is answered by any member, everything else by the one that has the volume.
 
 from __future__ import annotations
 
+from functools import partial
+
 from aiohttp import hdrs, web
 
 from incus_actors.drivers.storage.volume_frames import with_reason
@@ -33,7 +35,7 @@ from incus_actors.rest.jobs import begin
 from incus_actors.rest.listing import listed
 from incus_actors.rest.routes.storage.volume_backup_routes import post_upload
 from incus_actors.rest.routes.storage.volume_requests import ALL, OF_TYPE, ONE, address, holder, use_cases
-from incus_actors.rest.streams import send_chunks
+from incus_actors.rest.streams import send_by_wire, send_chunks
 from incus_actors.services.storage.volumes import editable
 from incus_actors.services.urls import url_of
 
@@ -175,10 +177,7 @@ async def send_to_member(request: web.Request) -> web.StreamResponse:
 async def refresh_member(request: web.Request) -> web.StreamResponse:
     """The files of a volume for another member that has most of them: a websocket between the two rsyncs."""
     wanted = read_request(request.match_info["id"], request.query)
-    ws = await accept_websocket(request)
-    async with WebSocketWire(ws).telling() as wire:
-        await use_cases(request).files.send(wanted.volume_id, wanted.snapshot, wire)
-    return ws
+    return await send_by_wire(request, partial(use_cases(request).files.send, wanted.volume_id, wanted.snapshot))
 
 
 async def join_member(request: web.Request) -> web.StreamResponse:

@@ -34,15 +34,25 @@ ANSWER_S: Final = 1.0
 AT_ONCE_MS: Final = 2
 LIMIT_BYTES: Final = 1 << 20
 NETWORK: Final = "network"  #: stands for the interfaces of all groups in answers
+MACVLAN: Final = "macvlan"  #: the same for nics without an end on the host
+
+
+class GuardedNic(Struct, frozen=True):
+    """What is cut off with a frozen instance: an `interface` of the host, or of a macvlan what leaves that parent from `hwaddr`."""
+
+    interface: str
+    hwaddr: str = ""
+
+    def __str__(self) -> str:
+        return f"/{self.hwaddr.replace(':', '')}" if self.hwaddr else self.interface
 
 
 class Held(Struct, frozen=True):
-    """What the guard is to do for a group. `file`: by which the group is frozen; `line`: None lets it run; `nics`: interfaces on the
-    host that are cut with it."""
+    """What the guard is to do for a group. `file`: by which the group is frozen; `line`: None lets it run; `nics`: cut with it."""
 
     file: Path
     line: Moment | None
-    nics: tuple[str, ...] = ()
+    nics: tuple[GuardedNic, ...] = ()
 
 
 class Guard:
@@ -54,6 +64,7 @@ class Guard:
         self._socket: socket.socket | None = None
         self._starts = False  #: the one that we are connected to has not said anything yet
         self._turn = asyncio.Lock()
+        self._parents: set[str] = set()  #: of macvlans: those that have rules
 
     async def lines(self) -> dict[Path, Moment | None]:
         """Return what it has, starting it if there is none."""
@@ -63,16 +74,23 @@ class Guard:
             found[Path(file)] = None if raw == "-" else Moment(int(raw), int(boot))
         return found
 
-    async def hold(self, groups: Iterable[Held]) -> Mapping[str, str]:
-        """Have it know these lines; return why it could not act on some, by file, or NETWORK."""
+    async def hold(self, groups: Collection[Held]) -> Mapping[str, str]:
+        """Have it know these lines; return why it could not act on some, by file, or NETWORK or MACVLAN."""
         rows = [
             f"{held.file} {'- -' if held.line is None else f'{held.line.raw_ns} {held.line.boot_ns}'}"
-            f" {','.join(held.nics) or '-'}"
+            f" {','.join(map(str, held.nics)) or '-'}"
             for held in groups
         ]
         problems = _problems(await self._ask("hold", rows))
+        parents = {nic.interface for held in groups if held.line for nic in held.nics if nic.hwaddr}
+        if MACVLAN in problems:
+            self._parents.clear()
+        if parents - self._parents:
+            await self._load(macvlan_rules(self._table, parents))
+            self._parents |= parents
         if NETWORK in problems:
-            await self._make_table()
+            await self._load(ruleset(self._table))
+        if NETWORK in problems or MACVLAN in problems:
             problems = _problems(await self._ask("hold", rows))
         return problems
 
@@ -170,11 +188,10 @@ class Guard:
         guard_process.start(self._directory, self._table)
         log.info("started a guard in %s", self._directory)
 
-    async def _make_table(self) -> None:
-        """Make the rules by which the kernel cuts the interfaces of instances whose line has passed."""
+    async def _load(self, rules: str) -> None:
+        """Make rules by which the kernel cuts the nics of instances whose line has passed."""
         try:
-            await nft.load(ruleset(self._table))
-            await self._ask("table")
+            await nft.load(rules)
         except DriverError as error:
             log.warning("frozen instances can't be cut off from the network: %s", error)
 
@@ -195,3 +212,14 @@ def ruleset(table: str) -> str:
     lines += nft.chain("arriving", "filter", "prerouting", -300, ["iifname @guarded iifname != @live drop"])
     lines += nft.chain("leaving", "filter", "postrouting", 300, ["oifname @guarded oifname != @live drop"])
     return "\n".join([*lines, "}", ""])
+
+
+def macvlan_rules(table: str, parents: Iterable[str]) -> str:
+    """Return what `nft -f` adds to the table of macvlans for these interfaces, whose names have been checked. Needs Linux 5.16."""
+    lines = [f"table netdev {table} {{"]
+    lines += [" set guarded { type ether_addr; }", " set live { type ether_addr; flags timeout; }", "}"]
+    for parent in sorted(parents):
+        chain = f"netdev {table} leaving_{parent.encode().hex()}"
+        lines += [f'add chain {chain} {{ type filter hook egress device "{parent}" priority 300; }}']
+        lines += [f"flush chain {chain}", f"add rule {chain} ether saddr @guarded ether saddr != @live drop"]
+    return "\n".join([*lines, ""])

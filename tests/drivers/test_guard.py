@@ -3,10 +3,12 @@
 from __future__ import annotations
 
 import asyncio
+import contextlib
 import os
 import select
 import shutil
 import signal
+import socket
 import time
 from collections.abc import Callable
 from pathlib import Path
@@ -14,11 +16,12 @@ from pathlib import Path
 import pytest
 from cluster_kit import until
 from copies_kit import guards
+from netns_kit import ip, namespace, needs_network
 
 from incus_actors.clock import moment
 from incus_actors.drivers import guard as guard_module
 from incus_actors.drivers.base import DriverError
-from incus_actors.drivers.guard import Guard, Held
+from incus_actors.drivers.guard import Guard, GuardedNic, Held
 from incus_actors.drivers.lxc import guard_process
 from incus_actors.tasks import spawn
 
@@ -108,3 +111,53 @@ async def test_a_daemon_has_a_guard_before_it_has_loaded_anything(tmp_path: Path
     assert set(await guard.lines()) == {bound}
     await until(lambda: len(guards(tmp_path)) == 1)
     guard.close()
+
+
+def passes(source: str, hwaddr: str) -> bool:
+    """Return whether a frame that is sent on an interface reaches "far"."""
+    kind = 0x88B5  # for experiments
+    with (
+        socket.socket(socket.AF_PACKET, socket.SOCK_RAW) as near,
+        socket.socket(socket.AF_PACKET, socket.SOCK_RAW) as far,
+    ):
+        far.bind(("far", kind))
+        near.bind((source, kind))
+        with contextlib.suppress(OSError):  # the kernel may say at once that it was dropped
+            near.send(b"\xff" * 6 + bytes.fromhex(hwaddr.replace(":", "")) + kind.to_bytes(2, "big") + bytes(50))
+        return bool(select.select([far], [], [], 0.1)[0])
+
+
+@pytest.mark.real
+@needs_network
+@pytest.mark.parametrize("kind", ["bridged", "macvlan"])
+async def test_the_kernel_cuts_a_nic_behind_its_line(tmp_path: Path, group: Callable[[str], Path], kind: str) -> None:
+    file, hwaddr = group("bound"), "00:16:3e:00:00:42"
+    with namespace():
+        ip(*["link", "add", "uplink", "up", "type", "veth", "peer", "name", "far"])
+        if kind == "macvlan":
+            nic = GuardedNic("uplink", hwaddr)
+            ip(*f"link add inside link uplink address {hwaddr} type macvlan mode bridge".split())
+        else:
+            nic = GuardedNic("outside")
+            ip(*["link", "add", "lan", "up", "type", "bridge"])
+            ip(*["link", "add", "outside", "master", "lan", "up", "type", "veth", "peer", "name", "inside"])
+            ip(*["link", "set", "uplink", "master", "lan"])
+        for name in ("far", "inside"):
+            ip("link", "set", name, "up")
+        guard = Guard(tmp_path, "incus_actors_test")
+        assert await guard.hold([Held(file, moment().plus(60_000), (nic,))]) == {}
+        await until(lambda: passes("inside", hwaddr))
+        await guard.hold([Held(file, moment().plus(50), (nic,))])
+        await until(lambda: not passes("inside", hwaddr))
+        await guard.hold([Held(file, moment().plus(60_000), ())])
+        await until(lambda: passes("inside", hwaddr))  # it is not this instance's any more
+
+        await guard.hold([Held(file, moment(), (nic,))])
+        await until(lambda: not passes("inside", hwaddr))
+        for pid in guards(tmp_path):
+            os.kill(pid, signal.SIGKILL)
+        with pytest.raises(DriverError):
+            await guard.lines()
+        await guard.hold([Held(file, None, (nic,))])
+        await until(lambda: passes("inside", hwaddr))  # what the guard before had cut
+        guard.close()

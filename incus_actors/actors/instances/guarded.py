@@ -19,7 +19,7 @@ from msgspec import Struct
 from incus_actors.actors.host import Host
 from incus_actors.domain.leases.holder import UNKNOWN, Line
 from incus_actors.drivers.base import DriverError, InstanceSpec, disk_name
-from incus_actors.drivers.guard import Guard, Held
+from incus_actors.drivers.guard import Guard, GuardedNic, Held
 from incus_actors.state.queries import instances as queries
 from incus_actors.state.queries.instances import InstanceRecord
 
@@ -53,16 +53,16 @@ class Groups(Protocol):
     async def remove(self, disk_name: str) -> None:
         """Remove its group."""
 
-    def nics(self, spec: InstanceSpec) -> tuple[str, ...]:
-        """Return its interfaces on the host."""
+    def nics(self, spec: InstanceSpec) -> tuple[GuardedNic, ...]:
+        """Return the nics that it has now."""
 
 
 class _Known(Struct):
-    """An instance with a group here. `file`: by which it is frozen; `nics`: cut with it; `free`: the guard lets it run for ever."""
+    """An instance with a group here. `file`: by which it is frozen; `spec`: by which its nics are found; `free`: the guard lets it run for ever."""
 
     disk_name: str
     file: Path
-    nics: tuple[str, ...] = ()
+    spec: InstanceSpec
     free: bool = False
 
 
@@ -92,7 +92,7 @@ class GuardedInstances:
         """Have a group for an instance that is about to start; return why the guard doesn't know its line, by instance."""
         on_disk = disk_name(record.project, record.name)
         self._groups.make(on_disk)
-        self._known[record.id] = _Known(on_disk, self._groups.file(on_disk), self._groups.nics(self._host.spec(record)))
+        self._known[record.id] = _Known(on_disk, self._groups.file(on_disk), self._host.status_spec(record))
         return await self.tell({record.id: line})
 
     async def tell(self, lines: Mapping[int, Line]) -> dict[int, str]:
@@ -100,7 +100,7 @@ class GuardedInstances:
         all instances, and none of them has a line that anybody could rely on."""
         told = {i: known for i, known in self._known.items() if i in lines}  # any of them may end meanwhile
         files = {known.file: i for i, known in told.items()}
-        held = [Held(file, lines[i], told[i].nics) for file, i in files.items()]
+        held = [Held(file, lines[i], self._groups.nics(told[i].spec)) for file, i in files.items()]
         for i, known in told.items():
             known.free = known.free and lines[i] is None
         try:
@@ -166,8 +166,8 @@ class GuardedInstances:
                 await self._groups.remove(on_disk)
                 continue
             line = found[record.id] = lines.get(self._groups.file(on_disk), UNKNOWN)
-            nics = self._groups.nics(self._host.status_spec(record))
-            self._known[record.id] = _Known(on_disk, self._groups.file(on_disk), nics, free=line is None)
+            spec = self._host.status_spec(record)
+            self._known[record.id] = _Known(on_disk, self._groups.file(on_disk), spec, free=line is None)
         return found
 
     async def kill(self, instance_id: int) -> None:

@@ -5,7 +5,8 @@ kernel cuts a frozen instance's network by itself. Started by drivers/guard.py, 
 and interfaces, nothing else; it never kills, and never thaws without being told a line.
 
 Messages are texts: a word, then one group per line: "hold FILE RAW BOOT NICS", with "-" for a group that is free and for no nics,
-"drop FILE", "list", "end". Each is answered: "ok" and what was asked for, with "! FILE REASON" for what could not be done.
+"drop FILE", "list", "end". A nic is the name of its end on the host, or "/" and the digits of the MAC address of a macvlan, which has none.
+Each is answered: "ok" and what was asked for, with "! FILE REASON" for what could not be done.
 """
 
 # ruff: noqa: PTH105, PTH108, PTH118, PTH120, PTH123
@@ -38,7 +39,7 @@ NETWORK_MS = 150
 LIMIT = 1 << 20
 PRIORITY = 50
 
-NETFILTER, BRIDGE, SUBSYSTEM = 12, 7, 10
+NETFILTER, NETDEV, BRIDGE, SUBSYSTEM = 12, 5, 7, 10
 BATCH_BEGIN, BATCH_END, ADD, DELETE = 0x10, 0x11, 12, 14
 REQUEST, ACK, CREATE = 1, 4, 0x400
 NESTED = 0x8000
@@ -58,39 +59,37 @@ def attribute(kind: int, value: bytes) -> bytes:
 
 
 class Network:
-    """Frames of interfaces in the set "guarded" pass only while they are in "live", whose elements the kernel lets go by itself."""
+    """Frames of nics in the set "guarded" pass only while they are in "live", whose elements the kernel lets go by itself. The table of the
+    `family` BRIDGE has interfaces, that of NETDEV MAC addresses; each ignores the other's nics."""
 
-    def __init__(self, table: str) -> None:
+    def __init__(self, table: str, family: int) -> None:
+        self._family = family
         self._table = table.encode() + b"\0"
         self._socket = _socket.socket(_socket.AF_NETLINK, _socket.SOCK_RAW, NETFILTER)
         self._socket.settimeout(0.2)
         self._sequence = 0
-        self._guarded: set[str] = set()
 
     def hold(self, live: dict[str, int]) -> None:
         """Let these interfaces live for so many ms from now. Raises OSError, as when somebody has removed the table."""
         changes = []
-        for name, left_ms in live.items():
-            if name not in self._guarded:
-                changes.append(self._element(ADD, "guarded", name))
+        for name in self._own(live):
+            left_ms = live[name]
+            changes.append(self._element(ADD, "guarded", name))
             changes += [self._element(ADD, "live", name, left_ms), self._element(DELETE, "live", name)]
             if left_ms > 0:
                 changes.append(self._element(ADD, "live", name, left_ms))
         self._send(changes)
-        self._guarded.update(live)
 
     def free(self, names: list[str]) -> None:
-        """Nobody watches these interfaces any more. Raises OSError."""
-        known = [name for name in names if name in self._guarded]
-        self._guarded.difference_update(known)
-        self._send([self._element(DELETE, "guarded", name) for name in known])
+        """Nobody watches these any more, whether we or a guard before us did, or nobody. Raises OSError."""
+        self._send([self._element(action, "guarded", name) for name in self._own(names) for action in (ADD, DELETE)])
 
-    def forget(self) -> None:
-        """The table is a new one."""
-        self._guarded.clear()
+    def _own(self, names: list[str] | dict[str, int]) -> list[str]:
+        return [name for name in names if name.startswith("/") == (self._family == NETDEV)]
 
     def _element(self, action: int, where: str, name: str, left_ms: int = 0) -> tuple[int, bytes]:
-        key = attribute(1 | NESTED, attribute(1, name.encode().ljust(16, b"\0")))
+        value = bytes.fromhex(name[1:]) if self._family == NETDEV else name.encode().ljust(16, b"\0")
+        key = attribute(1 | NESTED, attribute(1, value))
         timeout = attribute(4, struct.pack(">Q", left_ms)) if left_ms > 0 else b""
         elements = attribute(3 | NESTED, attribute(1 | NESTED, key + timeout))
         return action, attribute(1, self._table) + attribute(2, where.encode() + b"\0") + elements
@@ -104,7 +103,9 @@ class Network:
         for number, (action, body) in enumerate(changes):
             last = ACK if number == len(changes) - 1 else 0
             create = CREATE if action == ADD else 0
-            messages.append(self._message(SUBSYSTEM << 8 | action, REQUEST | create | last, BRIDGE, b"\0\0" + body))
+            messages.append(
+                self._message(SUBSYSTEM << 8 | action, REQUEST | create | last, self._family, b"\0\0" + body)
+            )
         acknowledged = self._sequence
         messages.append(self._message(BATCH_END, REQUEST, 0, struct.pack(">H", SUBSYSTEM)))
         self._socket.send(b"".join(messages))
@@ -133,7 +134,7 @@ class Guard:
     def __init__(self, directory: str, table: str) -> None:
         self.lines = guard_lines.Lines()
         self.nics: dict[str, list[str]] = {}
-        self.network = Network(table)
+        self.networks = {"network": Network(table, BRIDGE), "macvlan": Network(table, NETDEV)}
         self.file = os.path.join(directory, "guarded")
         self.written = ""
         with contextlib.suppress(FileNotFoundError), open(self.file) as known:
@@ -162,8 +163,13 @@ class Guard:
     def drop(self, group: str) -> None:
         """Nothing is left of it."""
         self.lines.drop(group)
-        with contextlib.suppress(OSError):
-            self.network.free(self.nics.pop(group, []))
+        self.free(self.nics.pop(group, []))
+
+    def free(self, nics: list[str]) -> None:
+        """Cut these no more."""
+        for network in self.networks.values():
+            with contextlib.suppress(OSError):  # without a table nothing is cut
+                network.free(nics)
 
     def hold(self, rows: list[list[str]]) -> dict[str, str]:
         """Take lines in, and act on them at once."""
@@ -173,20 +179,21 @@ class Guard:
             names = [] if nics == "-" else nics.split(",")
             if raw == "-":
                 self.lines.hold(group, None)
-                with contextlib.suppress(OSError):
-                    self.network.free(self.nics.pop(group, []))
+                self.free(self.nics.pop(group, []) + names)
                 continue
             line = int(raw), int(boot)
             self.lines.hold(group, line)
+            self.free([name for name in self.nics.get(group, []) if name not in names])
             self.nics[group] = names
             left_ms = min(line[0] - raw_ns, line[1] - boot_ns) // 1_000_000 + NETWORK_MS
             live.update(dict.fromkeys(names, max(0, left_ms)))
         self.write()  # first: whoever comes after us must know what we let run
         problems = self.act()
-        try:
-            self.network.hold(live)
-        except OSError as error:
-            problems["network"] = os.strerror(error.errno or 0)
+        for kind, network in self.networks.items():
+            try:
+                network.hold(live)
+            except OSError as error:
+                problems[kind] = os.strerror(error.errno or 0)
         return problems
 
     def look(self) -> None:
@@ -219,8 +226,6 @@ class Guard:
         elif word == "list":
             for group, line in self.lines.lines.items():
                 said.append(f"{group} {'- -' if line is None else f'{line[0]} {line[1]}'}")
-        elif word == "table":
-            self.network.forget()
         else:
             problems["message"] = f"unknown: {word[:20]}"
         return "\n".join(["ok", *said, *(f"! {group} {reason}" for group, reason in problems.items())])

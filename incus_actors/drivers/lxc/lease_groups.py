@@ -16,8 +16,11 @@ from typing import TYPE_CHECKING, Final
 
 from incus_actors.drivers import cgroups
 from incus_actors.drivers.base import DriverError, InstanceSpec
-from incus_actors.drivers.lxc.config import PAIRED, host_interface, lease_group
+from incus_actors.drivers.guard import GuardedNic
+from incus_actors.drivers.lxc.config import PAIRED, lease_group
 from incus_actors.drivers.lxc.guard_process import table
+from incus_actors.drivers.lxc.nics import noted
+from incus_actors.model.network_values import interface_name
 
 if TYPE_CHECKING:
     from incus_actors.drivers.lxc.host import LxcHost
@@ -121,10 +124,20 @@ class LeaseGroups:
             if left:
                 raise DriverError(f"Control groups of {disk_name} could not be removed: {', '.join(left)}")
 
-    def nics(self, spec: InstanceSpec) -> tuple[str, ...]:
-        """Return the interfaces on the host through which others reach the instance."""
-        return tuple(
-            host_interface(spec, name)
-            for name, device in sorted(spec.devices.items())
-            if device.get("type") == "nic" and device.get("nictype") in PAIRED
-        )
+    def nics(self, spec: InstanceSpec) -> tuple[GuardedNic, ...]:
+        """Return the nics that were made for an instance, also after its start or by a daemon before us: `spec` only says which it is."""
+        found = []
+        for nic in noted(spec).values():
+            if nic["nictype"] in PAIRED:
+                found.append(GuardedNic(nic["host_name"]))
+            elif nic["nictype"] == "macvlan" and "hwaddr" in nic and _is_interface(nic["parent"]):
+                found.append(GuardedNic(nic["parent"], nic["hwaddr"]))
+        return tuple(found)
+
+
+def _is_interface(name: str) -> bool:
+    try:
+        interface_name(name)
+    except ValueError:
+        return False
+    return True

@@ -39,7 +39,7 @@ def groups(tmp_path: Path):
 
 def without_quorum() -> Any:
     """Return what there is of a member that waits for a majority."""
-    return SimpleNamespace(spec=lambda record: record, certain=asyncio.Event().wait, member_id=lambda: 1)
+    return SimpleNamespace(status_spec=lambda record: record, certain=asyncio.Event().wait, member_id=lambda: 1)
 
 
 async def running(groups: Files) -> GuardedInstances:

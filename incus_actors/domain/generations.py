@@ -212,6 +212,11 @@ class Chain(Struct, eq=False):
         others = [name for name in self.snapshots.values() if volume_in(name) and name in self.own - known]
         return (*parts, *(Part(name, self.last) for name in others))  # by then it has the volumes themselves
 
+    def base_of(self, member: int) -> str:
+        """Return the generation whose attached volumes a member can build on, "" for none."""
+        follower = self.followers.get(member)
+        return "" if follower is None or follower.whole else follower.newest
+
     def _wanted(self) -> set[str]:
         known = [follower for follower in self.followers.values() if follower.has]
         wanted = {self.last, *self.snapshots.values()}

@@ -70,7 +70,7 @@ class Files:
     async def remove(self, disk_name: str) -> None:
         shutil.rmtree(self.file(disk_name).parent)
 
-    def nics(self, spec: InstanceSpec) -> tuple[str, ...]:
+    def nics(self, spec: InstanceSpec) -> tuple[()]:
         return ()
 
     def says(self, disk_name: str) -> str:
@@ -122,7 +122,9 @@ class Trees:
                 made.add(subject.new)
         return Captured(made, {})
 
-    async def difference(self, pool: PoolSpec, name: str, before: str, _to: int = 0) -> AsyncGenerator[bytes, None]:
+    async def difference(
+        self, pool: PoolSpec, name: str, before: str, _to: int = 0, _base: str = ""
+    ) -> AsyncGenerator[bytes, None]:
         self.sent.append((name, before))
         yield json.dumps([before, self.parts(pool, name)]).encode()
 

@@ -83,9 +83,10 @@ class Sending:
 
     async def _difference(self, name: str, _item_before: str) -> AsyncGenerator[bytes, None]:
         before, kept = self.parts[name]
+        base = kept.chain.base_of(self._member)
         try:
             async with contextlib.aclosing(
-                self._generations.difference(self.pool, name, before, self._member)
+                self._generations.difference(self.pool, name, before, self._member, base)
             ) as chunks:
                 async for chunk in chunks:
                     if self.over:

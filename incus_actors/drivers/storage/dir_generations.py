@@ -115,7 +115,9 @@ class DirGenerations:
             made.add(subject.new)
         return Captured(made, failed, gone)
 
-    async def difference(self, pool: PoolSpec, name: str, before: str, to: int = 0) -> AsyncGenerator[bytes, None]:
+    async def difference(
+        self, pool: PoolSpec, name: str, before: str, to: int = 0, _base: str = ""
+    ) -> AsyncGenerator[bytes, None]:
         """See Generations. What `to` has is only known of what was sent there from here: else it gets everything."""
         async with contextlib.aclosing(lively(self._difference(pool, name, before, f"{SEEN}-{to}"))) as pieces:
             async for piece in pieces:

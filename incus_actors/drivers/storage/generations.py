@@ -74,8 +74,11 @@ class Generations(Protocol):
     async def capture(self, pool: PoolSpec, subjects: Sequence[Subject]) -> Captured:
         """Keep what has changed as new generations. What is written before the call is in them. Raises DriverError."""
 
-    def difference(self, pool: PoolSpec, name: str, before: str, to: int = 0, /) -> AsyncGenerator[bytes, None]:
-        """Yield what makes the generation `before`, "" for nothing, to `name` on the member `to`. Raises DriverError, at the end too."""
+    def difference(
+        self, pool: PoolSpec, name: str, before: str, to: int = 0, base: str = "", /
+    ) -> AsyncGenerator[bytes, None]:
+        """Yield what makes the generation `before`, "" for nothing, to `name` on the member `to`. Attached volumes are sent as their difference to
+        those of `base`, if given: a snapshot of the user's has none. Raises DriverError, at the end too."""
 
     async def take_in(
         self, pool: PoolSpec, parts: AsyncIterator[tuple[str, AsyncIterator[bytes]]]

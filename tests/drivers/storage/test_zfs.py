@@ -8,6 +8,7 @@ import os
 import subprocess
 import time
 from collections.abc import AsyncIterator, Iterator
+from functools import partial
 from pathlib import Path
 
 import pytest
@@ -18,7 +19,7 @@ from incus_actors.drivers.base import DriverError
 from incus_actors.drivers.images.base import ImageFiles
 from incus_actors.drivers.images.files import ImageFileStore
 from incus_actors.drivers.storage import loop
-from incus_actors.drivers.storage.generations import Subject
+from incus_actors.drivers.storage.generations import Subject, part_of
 from incus_actors.drivers.storage.specs import PoolSpec, VolumeSpec
 from incus_actors.drivers.storage.zfs.driver import ZfsStorage
 from incus_actors.errors import BadRequestError, MemberError
@@ -254,30 +255,97 @@ async def test_streams_carry_a_volume_with_its_snapshots(driver, pool, form):
     assert "sending" not in names
 
 
-async def test_copies_follow_and_become_volumes_and_the_way_back_is_a_difference_too(driver, pool, tmp_path):
+@pytest.fixture
+async def second(driver: ZfsStorage, tmp_path: Path) -> tuple[ZfsStorage, PoolSpec]:
+    """Another member."""
     (tmp_path / "b").mkdir()
     other = ZfsStorage(tmp_path / "b")
     assert other.availability().available
-    there = PoolSpec("p", "zfs", {"zfs.pool_name": f"{driver.test_name}b", "size": "100MiB"})
-    there = PoolSpec("p", "zfs", await other.create_pool(there))
+    there = PoolSpec("p", "zfs", {"zfs.pool_name": f"{driver.test_name}b", "size": "100MiB"})  # type: ignore[attr-defined]
+    return other, PoolSpec("p", "zfs", await other.create_pool(there))
+
+
+async def send(source, origin, target, place, *parts: tuple[str, ...], most: int = 1 << 30) -> list[str]:
+    """Let generations come, each as (name, before) or (name, before, base); the stream breaks after `most` bytes."""
+
+    async def chunks_of(name: str, before: str, base: str = ""):
+        left = most
+        async with contextlib.aclosing(source.generations.difference(origin, name, before, 0, base)) as chunks:
+            async for chunk in chunks:
+                if (left := left - len(chunk)) < 0:
+                    raise DriverError("The stream broke")
+                yield chunk
+
+    async def items():
+        for part in parts:
+            async with contextlib.aclosing(chunks_of(*part)) as chunks:
+                yield part[0], chunks
+
+    return list((await target.generations.take_in(place, items())).values())
+
+
+async def capture(storage, volume, *given, **more) -> tuple[set[str], set[str]]:
+    found = await storage.generations.capture(volume.pool, [Subject(volume, *given, **more)])
+    assert found.failed == {}
+    return set(found.made), set(found.gone)
+
+
+async def test_attached_volumes_follow_with_their_snapshots(driver, pool, second):
+    other, there = second
+    one, two, three, four, own, its = (
+        f"7-ab@{name}" for name in ("0.1-x", "0.2-x", "0.3-x", "0.4-x", "s5-z", "v9-c.1-z")
+    )
+    mine, data, pauses = VolumeSpec(pool, "v"), custom(pool, "data"), []
+
+    async def still(work) -> None:
+        pauses.append(await work())
+
+    look = partial(capture, driver, mine, attached={"9-c": data}, still=still)
+    forth = partial(send, driver, pool, other, there)
+    root, files = await driver.create_volume(mine), await driver.create_volume(data)
+    (files / "large").write_bytes(os.urandom(2 << 20))
+    assert await look("", one) == ({one}, set())
+    assert await forth((one, "")) == [""]
+    assert (await look(one, two), len(pauses)) == ((set(), set()), 1), "who is idle doesn't stand still"
+
+    # A stream breaks behind the attached volume: the older generation stays whole, and the next one follows it.
+    (files / "file").write_text("2")
+    await driver.create_snapshot(data, "s")
+    (root / "large").write_bytes(os.urandom(2 << 20))
+    assert await look(one, two, always=True, snapshots={"9-c/s": its}) == ({two}, set())
+    with pytest.raises(DriverError, match="broke"):
+        await forth((two, one), (its, two), most=1 << 20)
+    assert await other.generations.made_s(there, part_of(two, "9-c")) is not None
+    assert await other.generations.there(there) == [one, its]
+    assert await other.reconcile(there) == [f"unfinished copy {part_of(two, '9-c')} removed"]
+    (files / "file").write_text("3")
+    assert await look(two, three) == ({three}, set()), "only what is attached has changed"
+    assert await forth((three, one), (its, three)) == ["", ""]
+
+    # Behind a snapshot of the instance, too, only the difference of what is attached travels.
+    await driver.create_snapshot(mine, "s")
+    assert await look(three, four, always=True, snapshots={"s": own}) == ({four}, set())
+    assert await forth((own, three), (four, own, three), most=1 << 20) == ["", ""]
+    await other.generations.drop(there, [one, three])
+    taken = custom(there, "data")
+    await other.generations.promote(there, part_of(four, "9-c"), taken, {"s": its})
+    assert ((other.volume_path(taken) / "file").read_text(), await other.snapshots(taken)) == ("3", ["s"])
+    assert not await other.generations.differs(there, part_of(four, "9-c"), taken)
+    await other.restore_snapshot(taken, "s")
+    assert (other.volume_path(taken) / "file").read_text() == "2"
+
+    # What is kept of a dead server's volume is never taken for a copy.
+    await driver.rename_volume(data, custom(pool, "data.lost"))
+    assert await driver.generations.made_s(pool, part_of(four, "9-c")) is None
+
+
+async def test_copies_follow_and_become_volumes_and_the_way_back_is_a_difference_too(driver, pool, second):
+    other, there = second
     assert await other.generations.there(there) == []
     key, mine, taken = "7-ab", VolumeSpec(pool, "v"), VolumeSpec(there, "v")
     one, two, three, four, five, kept = (
         f"{key}@{name}" for name in ("0.1-x", "0.2-x", "0.3-x", "1.1-y", "1.2-y", "s5-z")
     )
-
-    async def send(source, origin, target, place, *parts: tuple[str, str]) -> list[str]:
-        async def items():
-            for name, before in parts:
-                async with contextlib.aclosing(source.generations.difference(origin, name, before)) as chunks:
-                    yield name, chunks
-
-        return list((await target.generations.take_in(place, items())).values())
-
-    async def capture(storage, volume, *given, **more) -> tuple[set[str], set[str]]:
-        found = await storage.generations.capture(volume.pool, [Subject(volume, *given, **more)])
-        assert found.failed == {}
-        return set(found.made), set(found.gone)
 
     file = await driver.create_volume(mine) / "file"
     file.write_bytes(os.urandom(1 << 20))

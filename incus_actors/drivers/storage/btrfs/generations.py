@@ -98,12 +98,15 @@ class BtrfsGenerations:
         volume = subject.attached[key] if slash else subject.volume
         return self._storage.snapshot_path(volume, its if slash else name)
 
-    async def difference(self, pool: PoolSpec, name: str, before: str, _to: int = 0) -> AsyncGenerator[bytes, None]:
+    async def difference(
+        self, pool: PoolSpec, name: str, before: str, _to: int = 0, base: str = ""
+    ) -> AsyncGenerator[bytes, None]:
         """See Generations."""
         directory = self._directory(pool)
         attached = volume_in(name)
         for part in (*await in_thread(_parts, directory, name), ""):
-            older = directory / (part_of(before, attached) if attached else f"{before}{part}") if before else None
+            known = f"{base}{part}" if base and part else f"{before}{part}"
+            older = directory / (part_of(before, attached) if attached else known) if before else None
             if (part or attached) and older is not None and not older.is_dir():
                 older = None  # it was attached since
             async with contextlib.aclosing(sent(directory / f"{name}{part}", older, _senders)) as chunks:

@@ -16,7 +16,7 @@ from pathlib import Path
 
 from incus_actors.drivers import commands
 from incus_actors.drivers.base import DriverError, Progress
-from incus_actors.drivers.commands import run
+from incus_actors.drivers.commands import CommandError, run
 from incus_actors.drivers.images.base import ImageFiles
 from incus_actors.drivers.images.unpack import unpack
 from incus_actors.drivers.storage import trees
@@ -27,7 +27,8 @@ from incus_actors.drivers.storage.raw_stream import read_disk, write_disk
 from incus_actors.drivers.storage.sizes import enlarge, own_size, wanted_size
 from incus_actors.drivers.storage.specs import PoolSpec, Usage, VolumeSpec
 from incus_actors.drivers.storage.zfs import tools
-from incus_actors.drivers.storage.zfs.generations import COPY, ZfsGenerations
+from incus_actors.drivers.storage.zfs.generations import ZfsGenerations
+from incus_actors.drivers.storage.zfs.lines import COPY
 from incus_actors.drivers.storage.zfs.pools import ZFS, ZfsPools
 from incus_actors.errors import BadRequestError
 
@@ -42,6 +43,11 @@ class ZfsStorage(ZfsPools):
         super().__init__(directory)
         self._generations = ZfsGenerations(self)
         self.generations: Generations | None = self._generations
+
+    async def reconcile(self, pool: PoolSpec) -> list[str]:
+        """At start: remove unfinished work; return a line for each thing removed."""
+        halves = [f"unfinished copy {name} removed" for name in await self._generations.tidy(pool)]
+        return [*await super().reconcile(pool), *halves]
 
     # --- volumes --------------------------------------------------------------------------------------------
 
@@ -110,16 +116,14 @@ class ZfsStorage(ZfsPools):
         """Rename within the pool, snapshots too. Raises DriverError if the new name is taken."""
         if await tools.exists(self.dataset(new)):
             raise DriverError(f'Volume "{new.name}" already exists in storage pool "{new.pool.name}"')
-        if volume.kind != new.kind:  # it is no instance any more that others could follow
+        if new.kind == "custom":  # it may be what a dead server had written: no copy is to be made of that
             await self._forget_generations(self.dataset(volume))
         await self._move(self.dataset(volume), self.dataset(new), self.volume_path(new))
 
-    async def _forget_generations(self, dataset: str, after: str = "") -> None:
-        """Remove those that are newer than a snapshot, or all."""
-        names = await tools.snapshots_of(dataset)  # in the order of their making
-        for name in names[names.index(after) + 1 :] if after else names:
+    async def _forget_generations(self, dataset: str) -> None:
+        for name in await tools.snapshots_of(dataset):
             if name.startswith(COPY):
-                await run("zfs", "destroy", f"{dataset}@{name}")
+                await tools.if_there("zfs", "destroy", f"{dataset}@{name}")
 
     async def resize_volume(self, volume: VolumeSpec, size: int) -> None:
         """Limit what it may hold, or give a disk its size. Raises MemberError for a disk that would shrink."""
@@ -202,8 +206,13 @@ class ZfsStorage(ZfsPools):
             raise DriverError(f'Snapshot "{snapshot}" of volume {volume.label} is missing')
         if any(not name.startswith(COPY) for name in names[names.index(wanted) + 1 :]):
             raise DriverError(f'Snapshot "{snapshot}" cannot be restored due to subsequent snapshot(s)')
-        await self._forget_generations(dataset, after=wanted)
-        await run("zfs", "rollback", f"{dataset}@{wanted}")
+        for last in (False, False, True):  # it takes the generations along, of which some come and go every second
+            try:
+                await tools.when_free("zfs", "rollback", "-r", f"{dataset}@{wanted}")
+                break
+            except CommandError:
+                if last:
+                    raise
         await self._hold(volume, strict=False)
 
     async def _hold(self, volume: VolumeSpec, *, strict: bool) -> None:

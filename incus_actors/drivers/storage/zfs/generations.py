@@ -12,26 +12,39 @@ import logging
 import time
 import uuid
 from collections.abc import AsyncGenerator, AsyncIterator, Collection, Mapping, Sequence
+from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING, Final
 
 from msgspec import Struct
 
+from incus_actors.domain.generations import position, volume_in
 from incus_actors.drivers import commands
 from incus_actors.drivers.base import DriverError
 from incus_actors.drivers.commands import CommandError, run
-from incus_actors.drivers.storage.generations import DIRECTORY, Captured, Subject
+from incus_actors.drivers.storage.generations import DIRECTORY, PART, Captured, Subject, part_of
 from incus_actors.drivers.storage.specs import PoolSpec, VolumeSpec
+from incus_actors.drivers.storage.volume_frames import Head, pack
 from incus_actors.drivers.storage.zfs import tools
+from incus_actors.drivers.storage.zfs.arrival import SEVERAL, Arrival
+from incus_actors.drivers.storage.zfs.lines import (
+    COPY,
+    KEPT,
+    USERS,
+    Line,
+    line_of,
+    parse,
+    snapshot_of,
+    strays,
+    written_since,
+)
+from incus_actors.errors import ApiError
 
 if TYPE_CHECKING:
     from incus_actors.drivers.storage.zfs.driver import ZfsStorage
 
 _log = logging.getLogger(__name__)
 
-COPY: Final = "copy-"  #: begins the names of snapshots that are generations
-USERS: Final = "snapshot-"
-KEPT: Final = "incus-actors:generation"  #: of a user's snapshot: which generation it is
 BEGAN: Final = "incus-actors:began"  #: of a volume: the generation that it was made of
 #: A stream with a beginning and an end, and nothing between them
 EMPTY_BYTES: Final = 624
@@ -39,58 +52,32 @@ EMPTY_BYTES: Final = 624
 UNKNOWN_S: Final = 30.0
 
 
-class Line(Struct, frozen=True):
-    """A snapshot of a dataset, or ("") what was written since the last. `written`: bytes since the one before, None if nobody knows."""
+class _Look(Struct, frozen=True):
+    """One volume of a subject. `new`: its next generation, or part; `snapshots`: as in Subject; `last`: the snapshot that is its newest one, ""
+    without; `later`: what came since."""
 
     dataset: str
-    name: str
-    kept: str
-    written: int | None = None
+    new: str
+    snapshots: Mapping[str, str]
+    last: str
+    later: Sequence[Line]
 
     @property
-    def full(self) -> str:
-        """As ZFS knows it."""
-        return f"{self.dataset}@{self.name}"
-
-    @property
-    def generation(self) -> str:
-        """Which generation it is, "" for none."""
-        if self.name.startswith(COPY):
-            return self.name.removeprefix(COPY).replace(":", "@", 1)
-        return self.kept
-
-
-def parse(text: str) -> list[Line]:
-    """Read `zfs list -H -o name,KEPT` with `written` or without."""
-    found = []
-    for line in text.splitlines():
-        name, kept, *written = line.split("\t")
-        dataset, _, snapshot = name.partition("@")
-        size = int(written[0]) if written and written[0].isdigit() else None
-        found.append(Line(dataset, snapshot, "" if kept == "-" else kept, size))
-    return found
-
-
-def written_since(later: Sequence[Line]) -> int | None:
-    """Return how much was written in all since what is before these lines, None if nobody knows."""
-    sizes = [line.written for line in later]
-    return None if None in sizes else sum(size for size in sizes if size is not None)
-
-
-def snapshot_of(generation: str) -> str:
-    """Return the name of the snapshot that is a generation."""
-    return COPY + generation.replace("@", ":", 1)
+    def next(self) -> str:
+        """The snapshot that is to be made."""
+        return f"{self.dataset}@{snapshot_of(self.new)}"
 
 
 class ZfsGenerations:
     """See Generations."""
 
-    attaches = False
+    attaches = True
     every_ms = 0
 
     def __init__(self, storage: ZfsStorage) -> None:
         self._storage = storage
         self._known: dict[str, str] = {}  #: generation → its snapshot, as it was seen last
+        self._parts: dict[str, int] = {}  #: generation that was made here → how many attached volumes it has
         self._unknown_s: dict[str, float] = {}  #: snapshot of a user's → since when we wonder whose it is
 
     def _replicas(self, pool: PoolSpec) -> str:
@@ -107,17 +94,22 @@ class ZfsGenerations:
             # Whoever takes copies in and whoever makes some may both be the first
             (self._storage.pool_path(pool) / DIRECTORY).mkdir(mode=0o700, exist_ok=True)
 
-    async def _places(self, pool: PoolSpec, dataset: str = "") -> dict[str, str]:
-        """Return generation → its snapshot, in the order of their making: of instances and copies, or of one dataset."""
-        where = [dataset] if dataset else [f"{self._storage.root(pool)}/containers", self._replicas(pool)]
+    async def _listed(self, pool: PoolSpec, dataset: str = "") -> list[Line]:
+        """Return the snapshots that are generations or parts, in the order of their making: all, or those of one dataset."""
+        root = self._storage.root(pool)
+        where = [dataset] if dataset else [f"{root}/containers", f"{root}/custom", self._replicas(pool)]
         text = await run("zfs", "list", "-H", "-r", "-t", "snapshot", "-s", "creation", "-o", f"name,{KEPT}", *where)
-        found = {line.generation: line.full for line in parse(text) if line.generation}
+        return [line for line in parse(text) if line.generation]
+
+    async def _places(self, pool: PoolSpec, dataset: str = "") -> dict[str, str]:
+        """Return the same as generation or part → its snapshot."""
+        found = {line.generation: line.full for line in await self._listed(pool, dataset)}
         self._known.update(found)
         return found
 
     async def there(self, pool: PoolSpec) -> list[str]:
         """See Generations."""
-        return sorted(await self._places(pool)) if self._has_any(pool) else []
+        return sorted(name for name in await self._places(pool) if PART not in name) if self._has_any(pool) else []
 
     async def made_s(self, pool: PoolSpec, name: str) -> float | None:
         """See Generations."""
@@ -130,40 +122,49 @@ class ZfsGenerations:
         """See Generations."""
         await self._prepare(pool)
         made, failed, gone = set[str](), dict[str, str](), set[str]()
+        datasets = [self._storage.dataset(volume) for subject in subjects for volume in _volumes(subject).values()]
         try:
-            lines = await self._lines(pool, [self._storage.dataset(subject.volume) for subject in subjects])
+            lines = await self._lines(pool, datasets)
         except CommandError as error:
             if not tools.is_missing(error):
                 raise
             return await self._without_missing(pool, subjects, error)
         for subject in subjects:
-            own = [line for line in lines if line.dataset == self._storage.dataset(subject.volume)]
-            last = next((at for at, line in enumerate(own) if line.generation == subject.last != ""), None)
-            later = own if last is None else own[last + 1 :]
-            if subject.last and last is None:
+            looks = [self._look(subject, key, volume, lines) for key, volume in _volumes(subject).items()]
+            if subject.last and not looks[-1].last:
                 gone.add(subject.new)
-            elif problem := self._unknown(subject, later):
-                failed[subject.new] = problem
+            if any(self._unknown(look) for look in looks if look.last):
+                failed[subject.new] = "a snapshot has just been made"
                 continue
-            before, written = "", written_since(later)
-            if last is not None and not subject.always:
-                if written == 0:
-                    continue
-                before = own[last].full if written is None else ""
             try:
-                if await self._keep(subject, before):
+                if await self._keep(subject, looks):
                     made.add(subject.new)
-            except DriverError as error:
+            except ApiError as error:
                 failed[subject.new] = str(error)
         return Captured(made, failed, gone)
 
+    def _look(self, subject: Subject, key: str, volume: VolumeSpec, lines: Sequence[Line]) -> _Look:
+        dataset = self._storage.dataset(volume)
+        own = [line for line in lines if line.dataset == dataset]
+        last, new = (part_of(name, key) if key else name for name in (subject.last, subject.new))
+        at = next((at for at, line in enumerate(own) if subject.last and line.generation == last), -1)
+        snapshots = {
+            name.rpartition("/")[2]: kept for name, kept in subject.snapshots.items() if name.rpartition("/")[0] == key
+        }
+        return _Look(dataset, new, snapshots, own[at].full if at >= 0 else "", own[at + 1 :])
+
     async def _without_missing(self, pool: PoolSpec, subjects: Sequence[Subject], error: CommandError) -> Captured:
         """ZFS lists all or fails: a volume that is gone keeps nobody else's from being captured."""
-        there = [subject for subject in subjects if await tools.exists(self._storage.dataset(subject.volume))]
-        if len(there) == len(subjects):
+        missing = {
+            subject.new: f"{volume.label} is missing"
+            for subject in subjects
+            for volume in _volumes(subject).values()
+            if not await tools.exists(self._storage.dataset(volume))
+        }
+        if not missing:
             raise error
+        there = [subject for subject in subjects if subject.new not in missing]
         found = await self.capture(pool, there) if there else Captured((), {})
-        missing = {subject.new: f"{subject.volume.label} is missing" for subject in subjects if subject not in there}
         return Captured(found.made, {**found.failed, **missing}, found.gone)
 
     async def _lines(self, pool: PoolSpec, datasets: Sequence[str]) -> list[Line]:
@@ -178,31 +179,54 @@ class ZfsGenerations:
         lines = parse(await run(*listed, "-t", "snapshot", "-o", columns, *datasets))
         return [*lines, *(Line(dataset, "", "") for dataset in datasets)]
 
-    def _unknown(self, subject: Subject, later: Sequence[Line]) -> str:
-        """Return why nothing can follow yet: a user's snapshot that we are about to hear of must be sent before what is newer."""
-        known = {f"{USERS}{snapshot}" for snapshot in subject.snapshots}
-        odd = [one.full for one in later if one.name.startswith(USERS) and not one.kept and one.name not in known]
+    def _unknown(self, look: _Look) -> bool:
+        """Return whether nothing can follow yet: a user's snapshot that we are about to hear of must be sent before what is newer."""
+        known = {f"{USERS}{snapshot}" for snapshot in look.snapshots}
+        odd = [one for one in look.later if one.name.startswith(USERS) and not one.kept and one.name not in known]
         now_s = time.monotonic()
-        waits = [name for name in odd if now_s - self._unknown_s.setdefault(name, now_s) < UNKNOWN_S]
-        return "a snapshot has just been made" if waits and subject.last else ""
+        return any(now_s - self._unknown_s.setdefault(one.full, now_s) < UNKNOWN_S for one in odd)
 
-    async def _keep(self, subject: Subject, before: str) -> bool:
-        """Make the next generation; return whether it is there: not if it is like the one `before`, "" if that doesn't matter."""
-        dataset = self._storage.dataset(subject.volume)
-        new = f"{dataset}@{snapshot_of(subject.new)}"
-        await run("zfs", "snapshot", new)
+    async def _keep(self, subject: Subject, looks: Sequence[_Look]) -> bool:
+        """Make the next generation; return whether it is there: not if it would be like the last one."""
+        written = written_since([line for look in looks for line in look.later])
+        doubtful = not subject.always and all(look.last for look in looks)
+        if doubtful and written == 0:
+            return False
+        # zfs-fuse makes one snapshot at a time, and tells what was written only by comparing two: who is idle doesn't stand still for that
+        singly = self._storage.info.version == "fuse" and len(looks) > 1
         try:
-            for snapshot, generation in subject.snapshots.items():
-                await run("zfs", "set", f"{KEPT}={generation}", f"{dataset}@{USERS}{snapshot}")
-                self._known[generation] = f"{dataset}@{USERS}{snapshot}"
-            if before and await self._is_same(before, new):
-                await run("zfs", "destroy", new)
-                return False
+            if doubtful and written is None:
+                await self._snapshot(looks)
+                same = all([await self._is_same(look.last, look.next) for look in looks])
+                if same or singly:
+                    for look in reversed(looks):
+                        await run("zfs", "destroy", look.next)
+                if same:
+                    return False
+            if singly:
+                await subject.still(partial(self._snapshot, looks))
+            elif not doubtful or written is not None:
+                await self._snapshot(looks)
+            await self._mark(looks)
         except BaseException:
-            await commands.run_quietly("zfs", "destroy", new)
+            for look in reversed(looks):
+                await commands.run_quietly("zfs", "destroy", look.next)
             raise
-        self._known[subject.new] = new
         return True
+
+    async def _snapshot(self, looks: Sequence[_Look]) -> None:
+        """OpenZFS makes all that one command names at the same moment."""
+        names = [look.next for look in looks]
+        for together in ([name] for name in names) if self._storage.info.version == "fuse" else [names]:
+            await run("zfs", "snapshot", *together)
+
+    async def _mark(self, looks: Sequence[_Look]) -> None:
+        for look in looks:
+            for snapshot, generation in look.snapshots.items():
+                await run("zfs", "set", f"{KEPT}={generation}", f"{look.dataset}@{USERS}{snapshot}")
+                self._known[generation] = f"{look.dataset}@{USERS}{snapshot}"
+            self._known[look.new] = look.next
+        self._parts[looks[-1].new] = len(looks) - 1
 
     async def _is_same(self, before: str, after: str) -> bool:
         """Return whether nothing was written between two snapshots: then there is no difference to send."""
@@ -214,9 +238,30 @@ class ZfsGenerations:
                     return False
         return True
 
-    async def difference(self, pool: PoolSpec, name: str, before: str, _to: int = 0) -> AsyncGenerator[bytes, None]:
-        """See Generations. First comes a line with the one before: who takes it in looks for that. What can't be sent behind it is sent as
-        nothing, which nobody can take in, and then all is sent anew."""
+    async def difference(
+        self, pool: PoolSpec, name: str, before: str, _to: int = 0, base: str = ""
+    ) -> AsyncGenerator[bytes, None]:
+        """See Generations, and arrival.py for the stream. The snapshots of an attached volume travel with the next generation, in their order."""
+        if volume_in(name):
+            yield b"\n"
+            return
+        listed = await self._listed(pool) if position(name) >= (0, 0) and self._parts.get(name) != 0 else []
+        behind = {**_attached_steps(listed, name, base or before), name: before}
+        if sum(PART in step for step in behind) < self._parts.get(name, 0):
+            raise DriverError("An attached volume has just gone back to a snapshot")
+        self._known.update({line.generation: line.full for line in listed})
+        if len(behind) == 1:
+            stream = self._stream(pool, name, before)
+        else:
+            yield f"{SEVERAL}\n".encode()
+            stream = pack(Head(pool.driver, tuple(behind)), lambda item, _: self._stream(pool, item, behind[item]))
+        async with contextlib.aclosing(stream) as chunks:
+            async for chunk in chunks:
+                yield chunk
+
+    async def _stream(self, pool: PoolSpec, name: str, before: str) -> AsyncGenerator[bytes, None]:
+        """First comes a line with the one before: who takes it in looks for that. What can't be sent behind it is sent as nothing, which nobody
+        can take in, and then all is sent anew."""
         if not {name, before} <= {"", *self._known}:
             await self._places(pool)
         yield f"{before}\n".encode()
@@ -240,51 +285,40 @@ class ZfsGenerations:
     ) -> Mapping[str, str]:
         """See Generations. ZFS itself keeps nothing of a stream that broke off, and all of one that has come is on the disk."""
         await self._prepare(pool)
-        places, answers, anew, ended = await self._places(pool), dict[str, str](), dict[str, str](), False
+        arrival, ended = Arrival(self._replicas(pool), await self._places(pool), self._storage.destroy), False
         try:
             async for name, chunks in parts:
-                before, rest = await _headed(chunks)
-                known, key = places.get(before, "").partition("@")[0], name.partition("@")[0]
-                if before and not known.startswith(f"{self._replicas(pool)}/"):
-                    answers[name] = "there is nothing here that it could follow"
-                    continue
-                if not before:
-                    known = anew[key] = f"{self._replicas(pool)}/{uuid.uuid4().hex}"
-                snapshot = f"{known}@{snapshot_of(name)}"
-                try:
-                    await commands.feed(rest, "zfs", "receive", "-u", *(["-F"] if before else []), snapshot)
-                except CommandError as error:
-                    answers[name] = error.stderr.strip() or str(error)
-                else:
-                    places[name], answers[name] = snapshot, ""
+                await arrival.take(name, chunks)
             ended = True
         finally:
-            for key, dataset in anew.items():
-                came = [answer for name, answer in answers.items() if name.startswith(f"{key}@")]
-                await self._replace(pool, key, dataset, places, whole=bool(came) and not any(came), ended=ended)
-        return answers
-
-    async def _replace(
-        self, pool: PoolSpec, key: str, dataset: str, before: Mapping[str, str], *, whole: bool, ended: bool
-    ) -> None:
-        """What has come anew takes the place of what was here of an instance, or goes if it isn't whole: there is one line of each. Of a stream
-        that broke off (not `ended`) the volume itself may be missing: what was here may be all that is left of the instance."""
-        others = {place.partition("@")[0] for name, place in before.items() if name.startswith(f"{key}@")} - {dataset}
-        for gone in others if whole and (ended or not others) else {dataset}:
-            if gone.startswith(f"{self._replicas(pool)}/") and await tools.exists(gone):
-                await self._storage.destroy(gone)
+            await arrival.settle(ended=ended)
+        return arrival.answers
 
     async def drop(self, pool: PoolSpec, names: Collection[str]) -> Collection[str]:
         """See Generations. A user's snapshot stays, and is none any more."""
-        places, touched = await self._places(pool), set[str]()
-        for name in set(names) & places.keys():
-            dataset, _, snapshot = places[name].partition("@")
-            await run("zfs", *(("destroy",) if snapshot.startswith(COPY) else ("inherit", KEPT)), places.pop(name))
-            touched.add(dataset)
-        for dataset in touched - {place.partition("@")[0] for place in places.values()}:
+        listed, keys = await self._listed(pool), {line_of(name)[0] for name in names}
+        its = {line.generation for line in listed if line_of(line.generation)[0] in keys}
+        gone = {name for name in its if name.partition(PART)[0] in names}
+        await self._remove(pool, listed, gone | strays(its, at_rest=False))
+        return ()
+
+    async def tidy(self, pool: PoolSpec) -> list[str]:
+        """At the start of the daemon: remove the parts of generations that did not get whole; return their names."""
+        listed = await self._listed(pool) if self._has_any(pool) else []
+        found = strays({line.generation for line in listed}, at_rest=True)
+        await self._remove(pool, listed, found)
+        return sorted(found)
+
+    async def _remove(self, pool: PoolSpec, listed: Sequence[Line], names: Collection[str]) -> None:
+        """A generation goes before its parts: what is left of it without that is none."""
+        gone = sorted((line for line in listed if line.generation in names), key=lambda line: PART in line.generation)
+        for line in gone:
+            await tools.if_there("zfs", *(("destroy",) if line.name.startswith(COPY) else ("inherit", KEPT)), line.full)
+            self._known.pop(line.generation, None)
+            self._parts.pop(line.generation, None)
+        for dataset in {line.dataset for line in gone} - {line.dataset for line in listed if line not in gone}:
             if dataset.startswith(f"{self._replicas(pool)}/"):
                 await self._storage.destroy(dataset)
-        return ()
 
     async def differs(self, pool: PoolSpec, name: str, volume: VolumeSpec) -> bool:
         """See Generations."""
@@ -348,19 +382,20 @@ class ZfsGenerations:
         return True
 
 
-async def _headed(chunks: AsyncIterator[bytes]) -> tuple[str, AsyncIterator[bytes]]:
-    """Return the first line of a stream, and what follows it."""
-    head = b""
-    async for chunk in chunks:
-        head += chunk
-        if b"\n" in head:
-            break
-    line, _, begun = head.partition(b"\n")
+def _volumes(subject: Subject) -> dict[str, VolumeSpec]:
+    """Return a subject's volumes by their keys. Its own ("") is last: with that snapshot a generation is there."""
+    return {**subject.attached, "": subject.volume}
 
-    async def rest() -> AsyncIterator[bytes]:
-        if begun:
-            yield begun
-        async for chunk in chunks:
-            yield chunk
 
-    return line.decode(errors="replace"), rest()
+def _attached_steps(listed: Sequence[Line], name: str, base: str) -> dict[str, str]:
+    """Return what a member that has the generation `base` needs of the volumes attached to `name`, in order, each → the one that it follows."""
+    steps = {}
+    for part in (line for line in listed if line.generation.startswith(name + PART)):
+        key = line_of(part.generation)
+        line = [one.generation for one in listed if one.dataset == part.dataset and line_of(one.generation) == key]
+        line, known = line[: line.index(part.generation) + 1], part_of(base, key[1])
+        before, later = (known, line[line.index(known) + 1 :]) if known in line else ("", line)
+        for step in later:
+            if step == part.generation or volume_in(step):
+                steps[step], before = before, step
+    return steps

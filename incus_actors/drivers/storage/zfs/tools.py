@@ -62,6 +62,15 @@ def is_missing(error: CommandError) -> bool:
     return "not exist" in error.stderr
 
 
+async def if_there(*argv: str) -> None:
+    """Run a command on what somebody else may have removed meanwhile. Raises DriverError for any other failure."""
+    try:
+        await run(*argv)
+    except CommandError as error:
+        if not is_missing(error) and "could not find any snapshots" not in error.stderr:
+            raise
+
+
 async def when_free(*argv: str) -> None:
     """Run a command on an unmounted dataset or pool; with zfs-fuse it stays busy for a moment. Raises DriverError."""
     for _ in range(BUSY_TRIES):

@@ -191,6 +191,8 @@ async def test_what_is_attached_is_part_of_every_generation(sides) -> None:
         assert b"data 2" not in b"".join([chunk async for chunk in chunks])
     assert await send(old, new, ("v@4", "v@3"), ("v@vd.1", "v@4")) == {"v@4": "", "v@vd.1": ""}
     assert (new.place / "v@vd.1" / "file").read_text() == "data 2"
+    async with aclosing(old.driver.generations.difference(old.pool, "v@4", "v@1", 0, "v@3")) as chunks:
+        assert b"late 1" not in b"".join([chunk async for chunk in chunks]), "what it follows has no such volume"
     await generations.drop(new.pool, ["v@4", "v@vd.1"])
 
     (new.place / "v@3+").touch()  # it died while it made this one

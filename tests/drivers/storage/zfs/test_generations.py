@@ -16,7 +16,8 @@ from incus_actors.drivers.storage.generations import Subject
 from incus_actors.drivers.storage.specs import PoolSpec, VolumeSpec
 from incus_actors.drivers.storage.zfs import generations
 from incus_actors.drivers.storage.zfs.driver import ZfsStorage
-from incus_actors.drivers.storage.zfs.generations import Line, ZfsGenerations, parse, snapshot_of, written_since
+from incus_actors.drivers.storage.zfs.generations import ZfsGenerations
+from incus_actors.drivers.storage.zfs.lines import Line, parse, snapshot_of, written_since
 from incus_actors.errors import BadRequestError
 
 #: As OpenZFS answers: the volume itself, then its snapshots

@@ -47,8 +47,7 @@ def failover(
     plot: Path | None,
 ) -> None:
     """Break the leader again and again; how long until a write is accepted?"""
-    if os.geteuid() != 0:
-        raise click.ClickException("the failover benchmark makes network namespaces: run it as root")
+    _need_root()
     from incus_actors.testing.lab.benchmarks.failover_benchmark import run
 
     default = Path("results") / f"failover-{time.strftime('%Y%m%d-%H%M%S')}.json"
@@ -93,8 +92,7 @@ def everyday(
     json_file: Path | None,
 ) -> None:
     """Writes, lists, launches, exec, files, snapshots, copies, moves, backups, memory, idle CPU."""
-    if os.geteuid() != 0:
-        raise click.ClickException("the benchmark makes network namespaces and containers: run it as root")
+    _need_root()
     from incus_actors.testing.lab.benchmarks.everyday import Everyday, elections_while_busy
     from incus_actors.testing.lab.benchmarks.failover_benchmark import real_incus_missing
     from incus_actors.testing.lab.benchmarks.handling import Handling
@@ -124,8 +122,7 @@ def everyday(
 @click.option("--json", "json_file", type=click.Path(path_type=Path), default=None, help="Result file.")
 def forming(sizes: tuple[int, ...], real: bool, json_file: Path | None) -> None:
     """Joins one by one, at once and from preseeds; a look at a cluster of which a part is gone."""
-    if os.geteuid() != 0:
-        raise click.ClickException("the benchmark makes network namespaces: run it as root")
+    _need_root()
     if sizes:
         from incus_actors.testing.lab.benchmarks.size import Size
 
@@ -147,8 +144,7 @@ def forming(sizes: tuple[int, ...], real: bool, json_file: Path | None) -> None:
 @click.option("--json", "json_file", type=click.Path(path_type=Path), default=None, help="Result file.")
 def storage(rounds: int, real: bool, json_file: Path | None) -> None:
     """Pools and networks over three members, launches from a cached image on btrfs, long lists of volumes."""
-    if os.geteuid() != 0:
-        raise click.ClickException("the benchmark makes network namespaces and pools: run it as root")
+    _need_root()
     from incus_actors.testing.lab.benchmarks.failover_benchmark import real_incus_missing
     from incus_actors.testing.lab.benchmarks.storage import StorageBench
 
@@ -166,8 +162,7 @@ def storage(rounds: int, real: bool, json_file: Path | None) -> None:
 @click.option("--json", "json_file", type=click.Path(path_type=Path), default=None, help="Result file.")
 def moves(rounds: int, driver: str, real: bool, json_file: Path | None) -> None:
     """For how long running containers stand still when they move, or their member is evacuated."""
-    if os.geteuid() != 0:
-        raise click.ClickException("the benchmark makes network namespaces and pools: run it as root")
+    _need_root()
     from incus_actors.testing.lab.benchmarks.failover_benchmark import real_incus_missing
     from incus_actors.testing.lab.benchmarks.moves import MovesBench
 
@@ -185,8 +180,7 @@ def moves(rounds: int, driver: str, real: bool, json_file: Path | None) -> None:
 @click.option("--json", "json_file", type=click.Path(path_type=Path), default=None, help="Result file.")
 def machines(rounds: int, json_file: Path | None) -> None:
     """Virtual machines, with KVM where that works: starts, commands, memory, live migration."""
-    if os.geteuid() != 0:
-        raise click.ClickException("the benchmark makes network namespaces: run it as root")
+    _need_root()
     from incus_actors.testing.lab.benchmarks.machines import MachinesBench
 
     _report("machines", MachinesBench(rounds=rounds, say=_say).run(), "it can't emulate", json_file)
@@ -198,8 +192,7 @@ def machines(rounds: int, json_file: Path | None) -> None:
 @click.option("--json", "json_file", type=click.Path(path_type=Path), default=None, help="Result file.")
 def images(rounds: int, real: bool, json_file: Path | None) -> None:
     """First launches of a real Debian from an image server, a lost copy, a list of a thousand images."""
-    if os.geteuid() != 0:
-        raise click.ClickException("the benchmark makes network namespaces and pools: run it as root")
+    _need_root()
     from incus_actors.testing.lab.benchmarks.failover_benchmark import real_incus_missing
     from incus_actors.testing.lab.benchmarks.images import ImagesBench
 
@@ -217,8 +210,7 @@ def images(rounds: int, real: bool, json_file: Path | None) -> None:
 @click.option("--json", "json_file", type=click.Path(path_type=Path), default=None, help="Result file.")
 def instances(count: int, json_file: Path | None) -> None:
     """Lists of thousands of instances, a change of a profile that all of them use, the start of a daemon."""
-    if os.geteuid() != 0:
-        raise click.ClickException("the benchmark makes network namespaces: run it as root")
+    _need_root()
     from incus_actors.testing.lab.benchmarks.many import Many
 
     _report("instances", Many(count, say=_say).run(), "not asked", json_file)
@@ -227,15 +219,20 @@ def instances(count: int, json_file: Path | None) -> None:
 @bench.command()
 @click.option("--runs", default=30, show_default=True, help="How often a server dies.")
 @click.option("--instances", default=6, show_default=True, help="Small containers that write, over three servers.")
+@click.option("--driver", type=click.Choice(["btrfs", "zfs"]), default="btrfs", show_default=True, help="Of the pool.")
 @click.option("--json", "json_file", type=click.Path(path_type=Path), default=None, help="Result file.")
-def ha(runs: int, instances: int, json_file: Path | None) -> None:
+def ha(runs: int, instances: int, driver: str, json_file: Path | None) -> None:
     """Kill a server with everything on it: how long until its instances run elsewhere, and what is lost?"""
-    if os.geteuid() != 0:
-        raise click.ClickException("the benchmark makes network namespaces, pools and containers: run it as root")
+    _need_root()
     from incus_actors.testing.lab.benchmarks.takeover import TakeoverBench
 
-    rows = TakeoverBench(runs=runs, instances=instances, say=_say).run()
+    rows = TakeoverBench(runs=runs, instances=instances, driver=driver, say=_say).run()
     _report("ha", rows, "it takes nothing over from local disks", json_file)
+
+
+def _need_root() -> None:
+    if os.geteuid() != 0:
+        raise click.ClickException("the benchmark makes network namespaces, pools and containers: run it as root")
 
 
 def _say(text: str) -> None:

@@ -9,11 +9,14 @@ from __future__ import annotations
 import contextlib
 import os
 import signal
+import subprocess
 from collections.abc import Sequence
+from functools import partial
 from pathlib import Path
 from typing import Final, NamedTuple
 
 from incus_actors.testing.lab import debris
+from incus_actors.testing.lab.cluster import wait_for
 from incus_actors.testing.lab.processes import LabMember
 
 POOL: Final = "near"
@@ -107,3 +110,16 @@ def power_cut(member: LabMember) -> float:
         debris.thaw(digest)  # who was frozen dies now, without doing anything more
     member.kill()
     return died_s
+
+
+def end_zpools(members: Sequence[LabMember], prefix: str) -> None:
+    """Cut the power of these members, and destroy their zpools, called prefix and member: those outlive a lab. Raises TimeoutError."""
+
+    def is_gone(name: str) -> bool:
+        done = subprocess.run(["zpool", "destroy", "-f", name], capture_output=True, check=False)
+        return done.returncode == 0 or b"no such pool" in done.stderr
+
+    for member in members:
+        power_cut(member)
+    for member in members:
+        wait_for(partial(is_gone, f"{prefix}{member.name}"), f"the end of the zpool of {member.name}", every_s=0.5)

@@ -6,6 +6,7 @@ never report a row that it did not measure.
 
 from __future__ import annotations
 
+import contextlib
 import time
 from collections.abc import Callable
 from functools import partial
@@ -13,17 +14,19 @@ from functools import partial
 from incus_actors.testing.lab.benchmarks.everyday import IMAGE, Row, client, sample, tiny_image
 from incus_actors.testing.lab.benchmarks.idle_copies import INSTANCES, idle_cost
 from incus_actors.testing.lab.cluster import LabCluster, wait_for
-from incus_actors.testing.lab.counting import POOL, RC, begun_again, copied, lives, now_s, power_cut
+from incus_actors.testing.lab.counting import POOL, RC, begun_again, end_zpools, lives, now_s, power_cut
 from incus_actors.testing.lab.processes import LabMember
 
 PRODUCT = "incus_actors"
+PREFIX = "hab"
 
 
 class TakeoverBench:
     """`runs` times somebody dies who has some of `instances`."""
 
-    def __init__(self, *, runs: int, instances: int, say: Callable[[str], None]) -> None:
+    def __init__(self, *, runs: int, instances: int, driver: str, say: Callable[[str], None]) -> None:
         self.runs = runs
+        self.driver = driver
         self.names = [f"c{number}" for number in range(1, instances + 1)]
         self.say = say
         self.away_s: list[float] = []
@@ -32,7 +35,7 @@ class TakeoverBench:
 
     def run(self) -> list[Row]:
         """Measure everything."""
-        cluster = LabCluster.in_namespaces(3, prefix="hab")
+        cluster = LabCluster.in_namespaces(3, prefix=PREFIX)
         try:
             cluster.form()
             cluster.wait_until_healthy(120)
@@ -51,15 +54,19 @@ class TakeoverBench:
                 sample("lost beyond what `ha status` had said", PRODUCT, "s", self.understated_s, 0.0),
             ]
         finally:
-            cluster.destroy()
+            with contextlib.ExitStack() as end:
+                end.callback(cluster.destroy)
+                if self.driver == "zfs":
+                    end_zpools(cluster.members, PREFIX)
 
     def _prepare(self, cluster: LabCluster) -> None:
         one = cluster.members[0]
         with tiny_image() as image:
             client(one, "image", "import", str(image), "--alias", IMAGE)
         for member in cluster.members:
-            client(one, "storage", "create", POOL, "btrfs", "size=512MiB", "--target", member.name)
-        client(one, "storage", "create", POOL, "btrfs")
+            own = (f"zfs.pool_name={PREFIX}{member.name}",) if self.driver == "zfs" else ()
+            client(one, "storage", "create", POOL, self.driver, "size=512MiB", *own, "--target", member.name)
+        client(one, "storage", "create", POOL, self.driver)
 
     def _count(self, cluster: LabCluster) -> None:
         """Have the instances that are to be taken over."""
@@ -105,7 +112,7 @@ class TakeoverBench:
         for row in rows:
             if row["member"] == victim.name:
                 now = lives(victim, row["name"])
-                if not now or not copied(members[row["goes_to"]], max(now, key=lambda life: now[life][-1])):
+                if not now or now_s() - max(moments[0] for moments in now.values()) < (row["loss_s"] or 0.0) + 0.5:
                     return None
         time.sleep(0.2 + 0.37 * (number % 3))  # not always at the same moment of a round
         return victim

@@ -35,7 +35,8 @@ class CopyCandidate(Struct, frozen=True):
 
 class Protected(Struct, frozen=True):
     """An instance. `copies`: how many it is to have; `able`: who may have them; `has`: who has one, or is to: member → (state,
-    since); `by_hand`: nobody takes it over by himself, so none of them is ever current; `stuck`: who is there, and takes nothing."""
+    since); `by_hand`: nobody takes it over by himself, so none of them is ever current; `stuck`: who is there, and takes nothing; `moving_to`: the
+    member that it is to move to by a copy, 0 for none."""
 
     instance_id: int
     owner: int
@@ -44,6 +45,7 @@ class Protected(Struct, frozen=True):
     has: Mapping[int, tuple[str, str]]
     by_hand: bool = False
     stuck: frozenset[int] = frozenset()
+    moving_to: int = 0
 
 
 class AddCopy(Struct, frozen=True):
@@ -87,7 +89,10 @@ def changes(instances: Iterable[Protected], candidates: Iterable[CopyCandidate])
             found.append(AddCopy(one.instance_id, one.owner, target))
             placed.add(target)
             load[target] = load.get(target, 0) + 1
-        found += _surplus(one, counted, {member for member in one.has if _comes_back(known.get(member))})
+        if one.copies and one.moving_to in one.able - {one.owner, *one.has, *placed}:
+            found.append(AddCopy(one.instance_id, one.owner, one.moving_to))
+        back = {member for member in one.has if _comes_back(known.get(member))}
+        found += _surplus(one, counted - {one.moving_to}, {*back, one.moving_to})
     return found
 
 

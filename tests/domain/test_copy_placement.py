@@ -75,3 +75,10 @@ def test_an_evacuation_is_not_held_up_by_first_copies() -> None:
     assert changes([one()], [CopyCandidate(1), CopyCandidate(2, state=MemberState.EVACUATING), CopyCandidate(3)]) == [
         AddCopy(7, 1, 3)
     ]
+
+
+def test_the_target_of_a_move_gets_a_copy_beside_those_that_protect() -> None:
+    assert changes([replace(one(m2="current"), moving_to=3)], homes()) == [AddCopy(7, 1, 3)]
+    for state in ("seeding", "current"):
+        assert changes([replace(one(m3="current", m2=state), moving_to=2)], homes()) == []
+    assert changes([replace(one(m2="current"), moving_to=3, able=frozenset({1, 2}))], homes()) == []

@@ -6,6 +6,7 @@ everything before that is on the disk there, nor touch the instance when the cop
 
 from __future__ import annotations
 
+import asyncio
 import contextlib
 import math
 import time
@@ -21,11 +22,15 @@ from incus_actors.drivers.storage.generations import Generations, Subject
 from incus_actors.drivers.storage.specs import PoolSpec
 from incus_actors.errors import ApiError, MemberError
 from incus_actors.state.queries import instance_snapshots as queries
+from incus_actors.state.queries import leases
 from incus_actors.state.queries.attached import AttachedVolumes
 from incus_actors.state.queries.instances import InstanceRecord
 
 FRESH_MS: Final = 1500  #: what has changed in so short a time is little
 PASSES_MAX: Final = 5  #: who writes all the time would never leave
+PATIENCE_S: Final = 15.0  #: with a copy that is not on its way
+LOOK_S: Final = 0.1
+UNPLACED: Final = 'see "user.actors.ha.targets", and whether it has the storage pool'
 
 Stop = Callable[[], Awaitable[None]]
 
@@ -64,8 +69,25 @@ class Handover:
 
     async def hand_over(self, record: InstanceRecord, member: int, stop: Stop) -> bool:
         """See Copies."""
+        if AttachedVolumes(self._host.database()).of(record).volumes:
+            await self._followed(record, member)
         async with self._sender.leaving(record.id, member) as kept:
             return kept is not None and await self._catches_up(kept, member) and await self._last(kept, member, stop)
+
+    async def _followed(self, record: InstanceRecord, member: int) -> None:
+        """Return when a member has a copy: the leader places one where an instance is to move. Raises MemberError if none comes."""
+        fine_s, wanted = time.monotonic(), [record.id, member]
+        while True:
+            age_ms, problem = next((row[2:] for row in self._sender.report() if row[:2] == wanted), (-1, UNPLACED))
+            if age_ms != -1 and member in leases.followers(self._host.database(), record.id):
+                return
+            if not problem and age_ms == -1:
+                fine_s = time.monotonic()
+            elif time.monotonic() - fine_s > PATIENCE_S:
+                raise MemberError(
+                    f"Attached volumes go by copies only, and the target gets none: {problem or 'no reason is known'}"
+                )
+            await asyncio.sleep(LOOK_S)
 
     async def _catches_up(self, kept: Kept, member: int) -> bool:
         """Return whether the copy lacks little now, and no snapshot. The instance runs meanwhile."""

@@ -19,6 +19,7 @@ from incus_actors.actors.cluster.heartbeat import HeartbeatTable
 from incus_actors.actors.copies.views import wanted_copies
 from incus_actors.actors.host import Host
 from incus_actors.actors.instances.copies import CONCERNED, allowed_members, attached_volumes, mode, tied
+from incus_actors.actors.instances.moves import MEMBER, MOVE
 from incus_actors.actors.runtime.actor import Actor
 from incus_actors.consensus.commit import commit_if_current
 from incus_actors.domain.copy_placement import AddCopy, Change, CopyCandidate, Protected, changes
@@ -28,12 +29,14 @@ from incus_actors.domain.leases.leases import AUTO, COPY, MODE, OFF, SHARED, TAR
 from incus_actors.domain.members import MemberState
 from incus_actors.domain.project_rules import may_name_members
 from incus_actors.errors import ApiError
+from incus_actors.model.config_values import number_or
 from incus_actors.model.transaction import Transaction
-from incus_actors.state.queries import cluster, config, leases, projects
+from incus_actors.state.queries import cluster, config, leases, plans, projects
 from incus_actors.state.queries import instances as queries
 from incus_actors.state.queries.storage import members_with
 from incus_actors.state.reader import Reader
 from incus_actors.state.transactions import leases as transactions
+from incus_actors.state.transactions.plans import TOPIC as PLANS
 
 _log = logging.getLogger(__name__)
 
@@ -59,7 +62,7 @@ class CopyPlacementActor(Actor):
         """Follow the rows, and begin."""
 
         def told(_index: int, topics: frozenset[str]) -> None:
-            if topics & CONCERNED:
+            if topics & CONCERNED or PLANS in topics:
                 self._protected = None
                 self._changed.set()
 
@@ -131,6 +134,11 @@ class CopyPlacementActor(Actor):
         targets_of = cache(partial(self._targets, snapshot))  # and few wishes: those of profiles
         allowed_of = cache(partial(allowed_members, snapshot))
         server, volumes = config.global_config(snapshot), attached_volumes(snapshot, self._host.storage)
+        moves = {
+            plan.subject_id: number_or(plan.details.get(MEMBER, ""))
+            for plan in plans.plans(snapshot)
+            if plan.kind == MOVE
+        }
         for record in queries.all_of(snapshot):
             asked = mode(record, server)
             wanted = asked != OFF
@@ -147,7 +155,10 @@ class CopyPlacementActor(Actor):
                 able -= attached.taken
                 copies = wanted_copies(record, server) if wanted and not tied(record, attached) else 0
                 followers = has.get(record.id, {})
-                found.append(Protected(record.id, record.node_id, copies, able, followers, by_hand=asked == COPY))
+                to = moves.get(record.id, 0) if attached.volumes else 0
+                found.append(
+                    Protected(record.id, record.node_id, copies, able, followers, by_hand=asked == COPY, moving_to=to)
+                )
         return found
 
     def _targets(self, snapshot: Reader, wanted: str, project: str, everybody: frozenset[int]) -> frozenset[int]:

@@ -40,7 +40,7 @@ from incus_actors.state.queries import instance_snapshots as snapshot_queries
 from incus_actors.state.queries import instances as queries
 from incus_actors.state.queries import leases
 from incus_actors.state.queries import volumes as volume_queries
-from incus_actors.state.queries.attached import going
+from incus_actors.state.queries.attached import AttachedVolumes, going
 from incus_actors.state.queries.instances import InstanceRecord
 from incus_actors.state.transactions import leases as lease_transactions
 from incus_actors.state.transactions import moves as transactions
@@ -51,6 +51,7 @@ _log = logging.getLogger(__name__)
 
 WORK_S: Final = 24 * 3600.0
 EXPECT_S: Final = 60.0
+MOVE: Final = "instance.move"
 MEMBER, POOL, PROJECT, INSTANCE = "member", "pool", "project", "name"  #: details: where it goes
 
 
@@ -98,7 +99,7 @@ class MovePlans:
 
     def kinds(self) -> tuple[Kind, ...]:
         """Return it for PlansActor. A crash of the old place before the rows have changed leaves the instance there."""
-        return (Kind("instance.move", (Step(SEND, self._send, self._stay), Step("start", self._run, final=True))),)
+        return (Kind(MOVE, (Step(SEND, self._send, self._stay), Step("start", self._run, final=True))),)
 
     # --- the old place --------------------------------------------------------------------------------------
 
@@ -207,8 +208,11 @@ class MovePlans:
         nothing was touched. What is left here is the next copy."""
         host, database = self._host, self._host.database()
         token, standing = host.leases.token(), leases.standing(database, record.id)
-        if not token or standing is None or to not in leases.followers(database, record.id):
+        followers = leases.followers(database, record.id)
+        if not token or standing is None or not followers:
             return None
+        if to not in followers and not AttachedVolumes(database).of(record).volumes:
+            return None  # with some it gets a copy first: they have no other way
         volumes = going(database, record.id, to)
         await self._system.ref(ARRIVALS_PATH, to).ask(Expect(record.id, volume.pool.name), deadline_s=EXPECT_S)
         for volume_id in (self._volume_id(record), *volumes):

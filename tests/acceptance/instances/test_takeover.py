@@ -51,7 +51,9 @@ def counting(cluster: LabCluster, lan: None, image: str, incus_on, tmp_path: Pat
     incus = incus_on(cluster.members[0])
     for member in cluster.members:
         incus("storage", "create", "near", "btrfs", "size=256MiB", "--target", member.name)
+        incus("network", "create", "takeover", "--target", member.name)
     incus("storage", "create", "near", "btrfs")
+    incus("network", "create", "takeover", "ipv4.address=none", "ipv6.address=none")
     incus("init", image, "v1", "--target", "m2", "--storage", "near", "-c", "user.actors.ha=auto")
     incus("storage", "volume", "create", "near", "data", "--target", "m2")
     incus("config", "device", "add", "v1", "data", "disk", "pool=near", "source=data", "path=/data")
@@ -67,6 +69,7 @@ def counting(cluster: LabCluster, lan: None, image: str, incus_on, tmp_path: Pat
             if location == member.name:
                 incus("storage", "volume", "delete", "near", name, "--target", location)
     incus("storage", "delete", "near")
+    incus("network", "delete", "takeover")
 
 
 @pytest.fixture
@@ -82,6 +85,14 @@ def switch(cluster: LabCluster) -> Iterator[socket.socket]:
 def remounted(pool: Path, how: str) -> bool:
     """Return whether the kernel did it: not while somebody has a file open for writing."""
     return subprocess.run(["mount", "-o", f"remount,{how}", pool], check=False, capture_output=True).returncode == 0
+
+
+def is_live(namespace: str, interface: str) -> bool:
+    """Return whether the guard of a member lets the frames of an interface pass for a limited time."""
+    rules = subprocess.run(
+        ["ip", "netns", "exec", namespace, "nft", "list", "ruleset"], check=True, capture_output=True
+    )
+    return f'"{interface}" timeout'.encode() in rules.stdout
 
 
 @pytest.mark.timeout(300)
@@ -149,6 +160,18 @@ def test_an_instance_outlives_its_server(
     assert len({line.partition(" ")[0] for line in current if line}) == 5, "each life went on from the one before"
     assert set(incus("exec", "v1", "--", "cat", "/data/begun").split()) == set(whole), "and so did its volume"
 
+    # The next daemon goes on renewing what lets frames pass, also of a nic that names a network, and came after the start.
+    incus("config", "device", "add", "v1", "late", "nic", "network=takeover", "host_name=latehost")
+    owner = next(member for member in cluster.members if member.name == wait_for(protected, "protection"))
+    inside = cluster.network.namespace(cluster.members.index(owner) + 1)
+    wait_for(partial(is_live, inside, "latehost"), "a lease for the nic")
+    owner.stop()
+    subprocess.run(["ip", "netns", "exec", inside, "nft", "flush", "ruleset", "bridge"], check=True)
+    owner.start()
+    wait_for(partial(is_live, inside, "latehost"), "a lease for the nic from the next daemon", timeout_s=60)
+    wait_for(cluster.healthy, "the daemon is back", timeout_s=60)
+    incus("config", "device", "remove", "v1", "late")
+
     def moves_to_its_copy() -> bool:
         """Whether only the last difference has travelled: a copy that has just failed to follow is not relied on."""
         old = next(
@@ -160,6 +183,14 @@ def test_an_instance_outlives_its_server(
         return "which had a copy" in old.log.read_text()
 
     assert any(moves_to_its_copy() for _ in range(3))
+
+    def without_a_copy() -> set[str]:
+        (row,) = cluster.members[0].client.get("/internal/ha")["instances"]
+        return {member.name for member in cluster.members} - {row["member"], *(one["member"] for one in row["copies"])}
+
+    (third,) = wait_for(without_a_copy, "a member without a copy", timeout_s=60)
+    incus("move", "v1", "--target", third)
+    assert set(incus("exec", "v1", "--", "cat", "/data/begun").split()) > set(whole), "its volume has come along"
 
     # A plain directory has copies, too, of one moment: for that the instance stands still
     incus("launch", image, "d1", "--target", "m1", "-c", "user.actors.ha=auto")

@@ -158,7 +158,7 @@ class EvacuationPlans:
             target = await self._choose(record, found) or found[0]
             tried.add(target)
             try:
-                await self._move(work, record, target, origin=self._name(work.subject_id))
+                await self._move(work, record, target, origin=self._home(record))
             except ApiError as error:
                 await self._host.certain()
                 now = queries.by_id(self._host.database(), record.id)
@@ -307,6 +307,11 @@ class EvacuationPlans:
             self._system.ref(EVACUATION_PATH, member=work.subject_id).tell(
                 EvacuationProgress(work.plan.operation, text)
             )
+
+    def _home(self, record: InstanceRecord) -> str:
+        """Return the member whose restore brings an instance back: the first that it had to leave, as in Incus."""
+        origin = record.config.get(ORIGIN, "")
+        return origin if any(one.name == origin for one in cluster.members(self._host.database())) else record.location
 
     def _name(self, member_id: int) -> str:
         return cluster.known_member(self._host.database(), member_id) or str(member_id)

@@ -160,7 +160,7 @@ def _hindrance(one: Covered, voters: int, troubles: Mapping[Concern, str]) -> tu
     kind = Concern.BEHIND if whole else Concern.UNPROTECTED
     evacuated = [copy.member for copy in one.copies if copy.evacuated]
     if whole and evacuated:
-        return kind, f"{', '.join(evacuated)} has a copy, and is evacuated: nothing goes there"
+        return kind, f"{evacuated[0]} has a copy, and is evacuated: nothing goes there"
     for copy in one.copies:
         if copy.problem:
             return kind, f"the copy on {copy.member} can't follow: {copy.problem}"

@@ -184,6 +184,18 @@ async def test_running_ones_leave_and_come_back_as_they_were(tmp_path, impatient
         ]
 
 
+async def test_who_has_to_leave_twice_goes_back_to_its_first_member(tmp_path, impatient):
+    async with cluster(tmp_path) as here:
+        await here.launch(1, "v1")
+        await here.change(1, "evacuate")
+        second = int(here.places()["v1"])
+        await here.change(second, "evacuate")
+        await here.change(second, "restore")
+        assert here.places() == {"v1": str(2 - second)}
+        await here.change(1, "restore")
+        assert here.places() == {"v1": "1"}
+
+
 async def test_one_that_fails_stops_nothing_and_is_named_at_the_end(tmp_path, impatient):
     async with cluster(tmp_path) as here:
         for name in ("v1", "v2", "v3"):

@@ -321,8 +321,9 @@ def may_name_members(project: Config) -> bool:
     return not restricted(project) or project.get("restricted.cluster.target") == "allow"
 
 
-def check_target(project: Config, target: str, groups_of_member: Iterable[str]) -> None:
-    """Raise ForbiddenError if the project may not name this target ("m1" or "@group", "" is no target)."""
+def check_target(project: Config, target: str, groups_of_member: Iterable[str], *, admin: bool = False) -> None:
+    """Raise ForbiddenError if the project may not name this target ("m1" or "@group", "" is no target). An `admin` may name any member that the
+    project may use, as in Incus."""
     allowed = allowed_groups(project)
     if target.startswith("@"):
         if allowed is not None and target[1:] not in allowed:
@@ -330,7 +331,7 @@ def check_target(project: Config, target: str, groups_of_member: Iterable[str]) 
         return
     if not target or not restricted(project):
         return
-    if not may_name_members(project):
+    if not admin and not may_name_members(project):
         raise ForbiddenError("This project doesn't allow cluster member targeting")
     if allowed is not None and not allowed & frozenset(groups_of_member):
         raise ForbiddenError(f'Project isn\'t allowed to use this cluster member: "{target}"')

@@ -147,7 +147,13 @@ class InstanceCreator:
             return None if there.node_id == self._host.member_id() else await send(there.node_id)
         architecture = await self.sources.find(project, post, caller)
         members = await self._placer.place(
-            target, post.name, architecture=architecture, project=project, instance_type=type_of(post), post=post
+            target,
+            post.name,
+            architecture=architecture,
+            project=project,
+            instance_type=type_of(post),
+            post=post,
+            caller=caller,
         )
         for number, member in enumerate(members, start=1):
             if member == self._host.member_id():

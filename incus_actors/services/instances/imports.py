@@ -70,14 +70,14 @@ class InstanceImportService:
         self.save_upload = store.save_upload
         self._store = store
 
-    async def member_for(self, project: str, name: str, target: str) -> int:
+    async def member_for(self, project: str, name: str, target: str, caller: Caller) -> int:
         """Return the member that is to have a new instance, 0 if it is this one: whoever is asked has it if that may be.
 
         Raises as `InstancePlacer.place`.
         """
         if not target and self._placer.may_have(project):
             return 0
-        member = (await self._placer.place(target, name, project=project))[0]
+        member = (await self._placer.place(target, name, project=project, caller=caller))[0]
         return 0 if member == self._host.member_id() else member
 
     def check(self, project: str, name: str, pool: str) -> None:

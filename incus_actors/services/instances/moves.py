@@ -93,7 +93,7 @@ class InstanceMoveService:
         to_project, to_name = post.project or project, post.name or record.name
         if target:
             members = await self._placer.place(
-                target, record.name, architecture=record.architecture, project=to_project
+                target, record.name, architecture=record.architecture, project=to_project, caller=caller
             )
             others = [member for member in members if member != own]
             if not others and target.startswith("@"):

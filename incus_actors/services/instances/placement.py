@@ -28,6 +28,7 @@ from incus_actors.errors import (
     UnavailableError,
 )
 from incus_actors.model import architectures
+from incus_actors.model.caller import Caller
 from incus_actors.model.instances import InstancesPost
 from incus_actors.services.instances.instances import Members
 from incus_actors.services.instances.scriptlet import PlacementRequest, PlacementScriptlet
@@ -66,6 +67,7 @@ class InstancePlacer:
         project: str = "default",
         instance_type: str = "container",
         post: InstancesPost | None = None,
+        caller: Caller | None = None,
     ) -> list[int]:
         """Return the ids of the members for the new instance `name`, best first. `target`: a member, "@group" or ""; `post`:
         what is asked for, which the administrators' scriptlet may judge.
@@ -81,7 +83,7 @@ class InstancePlacer:
         members = self._members.candidates()
         config = project_guard.config_of(self._host.database(), project)
         if target and not target.startswith("@"):
-            return [_named(members, target, architecture, config)]
+            return [_named(members, target, architecture, config, admin=caller is not None and caller.unlimited)]
         group = target.removeprefix("@") or None
         if group is not None and not self._group_exists(group):
             raise BadRequestError(f'Cluster group "{group}" doesn\'t exist')
@@ -148,11 +150,13 @@ def _check_runs(architecture: str | None, runs: Collection[str]) -> None:
         raise BadRequestError("Failed creating instance record: Requested architecture isn't supported by this host")
 
 
-def _named(members: list[Candidate], target: str, architecture: str | None, config: Mapping[str, str]) -> int:
+def _named(
+    members: list[Candidate], target: str, architecture: str | None, config: Mapping[str, str], *, admin: bool
+) -> int:
     named = next((member for member in members if member.name == target), None)
     if named is None:
         raise NotFoundError(f'Cluster member "{target}" not found')
-    check_target(config, target, named.groups)
+    check_target(config, target, named.groups, admin=admin)
     if MemberState(named.state).maintained:
         raise ForbiddenError("Cluster member is evacuated")
     _check_runs(architecture, named.architectures)

@@ -95,7 +95,7 @@ class InstanceRequests:
         """Return how an instance is made of an archive, all of which has come by then; `name` and `pool` "" as it says. Or the answer of the
         member that `target` names."""
         imports = self._cases.imports
-        member = 0 if caller.forwarded else await imports.member_for(project, name, target)
+        member = 0 if caller.forwarded else await imports.member_for(project, name, target, caller)
         if member:
             return await pass_on(member)
         imports.check(project, name, pool)

@@ -9,12 +9,15 @@ import pytest
 from cluster_kit import until
 from instance_kit import machines, served
 from memory_kit import MemoryDriver
+from msgspec.structs import replace
 
 from incus_actors.actors.cluster import placement
 from incus_actors.drivers.instances import InstanceDrivers
 from incus_actors.errors import BadRequestError, ForbiddenError, NotFoundError, NotImplementedHereError
+from incus_actors.model.caller import Caller
 from incus_actors.model.instances import InstanceSource, InstancesPost
 
+ROOT = Caller("unix", "root", "@", trusted=True)
 FOREIGN = r"^Failed creating instance record: Requested architecture isn't supported by this host$"
 
 
@@ -106,3 +109,14 @@ async def test_an_instance_for_a_group_stays_with_it_also_in_a_restricted_projec
             status, operation = await api("POST", "/1.0/instances?target=@default", body)
             assert status == 200, operation
         assert machine.config("c1")["volatile.cluster.group"] == "default"
+
+
+async def test_in_a_restricted_project_only_an_administrator_names_a_member(tmp_path):
+    async with machines(tmp_path, 1, clustered=True) as (machine,):
+        restricted = "INSERT INTO projects_config (project_id, key, value) VALUES (1, 'restricted', 'true')"
+        await machine.execute(restricted, topic="projects")
+        placer = machine.instances.placer
+        assert await placer.place("node1", "c1", caller=ROOT) == [1]
+        for caller in (None, replace(ROOT, projects=frozenset({"default"}))):
+            with pytest.raises(ForbiddenError, match="doesn't allow cluster member targeting"):
+                await placer.place("node1", "c1", caller=caller)

@@ -7,7 +7,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
-import re
+import os
 import time
 from collections.abc import AsyncGenerator
 from pathlib import Path
@@ -15,16 +15,12 @@ from typing import Final
 
 from incus_actors.drivers import commands
 from incus_actors.drivers.child import helper_argv
+from incus_actors.drivers.helpers.storage.changes_helper import vanished
 from incus_actors.drivers.storage.path_storage import tar_of
 
 SYNC_S: Final = 3600.0  #: others may have written many GiB to that disk; whoever moves an instance gives up before
-_CHANGED: Final = (
-    1  #: tar's exit code; it is 2 for what goes while the tree is looked through, as for a disk that fails
-)
-_GONE: Final = re.compile(
-    r"\S*tar: (\..*?): (?:File removed before we read it|.*: (?:No such file or directory|Not a directory|Too many levels of symbolic links)"
-    r"|Cannot readlink: Invalid argument)"
-)
+#: tar's exit code; it is 2 for what goes while the tree is looked through, as for a disk that fails
+_CHANGED: Final = 1
 
 
 async def changes_of(path: Path, notes: Path, *, still: bool) -> AsyncGenerator[bytes, None]:
@@ -43,20 +39,17 @@ async def changes_of(path: Path, notes: Path, *, still: bool) -> AsyncGenerator[
             async for chunk in chunks:
                 yield chunk
     except commands.CommandError as error:
-        lines = error.stderr.splitlines()[: None if error.is_whole else -1]
-        if error.code != _CHANGED and (still or not lines or not all(map(_is_harmless, lines))):
+        lines = error.stderr.encode().splitlines()[: None if error.is_whole else -1]
+        gone, others = vanished(lines)
+        if error.code != _CHANGED and (still or not lines or others):
             raise
-        unread = {gone[1] for gone in map(_GONE.fullmatch, lines) if gone}
-        if not error.is_whole or any("\\" in name for name in unread):  # who knows what was not read: all comes again
+        if not error.is_whole or gone is None:  # who knows what was not read: all comes again
             await asyncio.to_thread(files.unlink, missing_ok=True)
             return
+        unread = set(map(os.fsdecode, gone))
     if not still:
         await asyncio.to_thread(_count_from, files, began)
         await commands.run(*helper_argv("storage/notes_helper", str(files), *unread), timeout_s=SYNC_S)
-
-
-def _is_harmless(line: str) -> bool:
-    return bool(_GONE.fullmatch(line)) or line.endswith("tar: Exiting with failure status due to previous errors")
 
 
 def _count_from(notes: Path, began: int) -> None:

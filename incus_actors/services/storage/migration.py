@@ -341,35 +341,17 @@ def second(time: str) -> int:
         return 0
 
 
-class _WatchedWire:
-    """A Wire that tells whenever something has passed, in either direction."""
-
-    def __init__(self, wire: Wire, passed: Callable[[], None]) -> None:
-        self._wire = wire
-        self._passed = passed
-        self.end = wire.end
-
-    async def send(self, data: bytes) -> None:
-        await self._wire.send(data)
-        self._passed()
-
-    async def receive(self) -> bytes | None:
-        data = await self._wire.receive()
-        self._passed()
-        return data
-
-
 @asynccontextmanager
 async def _watched(wire: Wire) -> AsyncIterator[Wire]:
     """End the block with MemberError when nothing has passed for STUCK_S: a machine stands still while its disk is sent."""
     loop = asyncio.get_running_loop()
 
-    def passed() -> None:
+    def passed(_size: int) -> None:
         if not deadline.expired():
             deadline.reschedule(loop.time() + STUCK_S)
 
     try:
         async with asyncio.timeout(STUCK_S) as deadline:
-            yield _WatchedWire(wire, passed)
+            yield CountingWire(wire, passed, sent=passed)
     except TimeoutError as error:
         raise MemberError(f"The target has taken nothing for {STUCK_S:.0f} s") from error

@@ -86,13 +86,21 @@ async def receive(path: Path, wire: Wire, *, whole: bool) -> None:
 
 
 class CountingWire:
-    """A Wire whose incoming bytes are counted. `gone`: the other side has left in the middle."""
+    """A Wire that tells the size of each piece that was `received` or `sent`. `gone`: the other side has left in the middle."""
 
-    def __init__(self, wire: Wire, counted: Callable[[int], None]) -> None:
+    def __init__(
+        self, wire: Wire, received: Callable[[int], None], *, sent: Callable[[int], None] = lambda _size: None
+    ) -> None:
         self._wire = wire
-        self._counted = counted
+        self._received = received
+        self._sent = sent
         self.gone = False
-        self.send, self.end = wire.send, wire.end
+        self.end = wire.end
+
+    async def send(self, data: bytes) -> None:
+        """Send some bytes. Raises ConnectionError."""
+        await self._wire.send(data)
+        self._sent(len(data))
 
     async def receive(self) -> bytes | None:
         """Return the next bytes, None at an end. Raises ConnectionError."""
@@ -101,7 +109,7 @@ class CountingWire:
         except ConnectionError:
             self.gone = True
             raise
-        self._counted(len(data or b""))
+        self._received(len(data or b""))
         return data
 
 

@@ -22,7 +22,13 @@ FAILED = 2
 #: Of a tenant's tree, before it is in memory twice. Directories within each other cost the square of their number.
 LISTING_BYTES_MAX = 256 << 20
 _SIGXFSZ = 25  # the module `signal` takes 5 ms
-_GONE = (b": No such file or directory", b": Not a directory", b": Too many levels of symbolic links")
+_GONE = (
+    b": No such file or directory",
+    b": Not a directory",
+    b": Too many levels of symbolic links",
+    b": File removed before we read it",
+    b": Cannot readlink: Invalid argument",
+)
 _WRITE_AND_WAIT = 7  #: SYNC_FILE_RANGE_WAIT_BEFORE | WRITE | WAIT_AFTER
 _libc = ctypes.CDLL(None, use_errno=True)
 
@@ -101,6 +107,19 @@ def settle(tree: str, paths: Iterable[bytes], most: int) -> bool:
     return False
 
 
+def vanished(complaints: Iterable[bytes]) -> tuple[set[bytes] | None, list[bytes]]:
+    """Return the names ("./etc") that tar says went while it read them, None if it has quoted one, which could then be any; and its other
+    complaints, without the line that sums up."""
+    names, others = set(), []
+    for line in complaints:
+        said = line.partition(b"tar: ")[2]
+        if said.startswith(b".") and said.endswith(_GONE):
+            names.add(said.partition(b": ")[0])
+        elif said != b"Exiting with failure status due to previous errors":
+            others.append(line)
+    return None if any(b"\\" in name for name in names) else names, others
+
+
 def write_down(command: Sequence[str], paths: Sequence[bytes], *, runs: bool) -> tuple[int, list[bytes]]:
     """Have a program write these files down; return its exit code, and those that it may not have found. `runs`: that is no failure."""
     errors = memory()
@@ -108,12 +127,10 @@ def write_down(command: Sequence[str], paths: Sequence[bytes], *, runs: bool) ->
     said = written(errors).splitlines()
     if code < 0:  # it was ended: nobody knows what is missing
         return FAILED, []
-    serious = [line for line in said if not (runs and line.endswith(_GONE))]
-    os.write(2, b"\n".join(serious))
-    missed = {line.split(b": ")[1].removeprefix(b"./") for line in said if line.endswith(_GONE)}
-    quoted = any(b"\\" in name for name in missed)
-    fine = code == 1 or (runs and len(serious) <= 1)  # 1: one has changed while it was read. The last line sums up
-    return 0 if fine else code, [path for path in paths if quoted or path in missed]
+    missed, others = vanished(said)
+    os.write(2, b"\n".join(others if runs else said))
+    fine = code == 1 or (runs and not others)  # 1: one has changed while it was read
+    return 0 if fine else code, [path for path in paths if missed is None or b"./" + path in missed]
 
 
 def note(notes: str, listing: Listing) -> None:

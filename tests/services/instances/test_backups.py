@@ -404,6 +404,21 @@ async def test_backups_get_names_and_go_with_their_instance(machine: Machine) ->
     assert list(kept.iterdir()) == []
 
 
+async def test_a_backup_that_is_still_being_written_is_not_renamed(
+    machine: Machine, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    backups, write = machine.instances.backups, backup_files.write_archive
+
+    async def renamed_meanwhile(*arguments: Any) -> None:
+        with pytest.raises(ApiError, match='Backup "one" is still being written'):
+            await backups.rename("default", "c1", "one", "two")
+        await write(*arguments)
+
+    monkeypatch.setattr(backup_files, "write_archive", renamed_meanwhile)
+    assert await export(machine, name="one")
+    assert [one.name for one in backups.all_of("default", "c1")] == ["one"]
+
+
 async def test_an_instance_that_moves_takes_no_backup_along_that_is_still_being_made(
     machine: Machine, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -12,8 +12,10 @@ import pytest
 from gateway_kit import ScratchDatabase, running_member, shared_cluster_pair
 from instance_kit import machines, served, until
 
+from incus_actors.rest import streams
 from incus_actors.rest.routes.instances import instance_routes
 from incus_actors.services.instances.requests import InstanceRequests
+from incus_actors.services.storage.backup_store import BackupStore
 
 pytestmark = pytest.mark.skipif(os.geteuid() != 0, reason="unpacks images with owners: run as root")
 
@@ -200,6 +202,23 @@ async def test_a_backup_that_is_not_there(api, machine):
     await machine.create()
     assert await api("DELETE", "/1.0/instances/c1/backups/b") == (404, "Instance backup not found")
     assert await api("GET", "/1.0/instances/c1/backups") == (200, [])
+
+
+async def test_a_backup_that_is_removed_while_it_is_fetched_comes_whole_or_not_at_all(api, machine, monkeypatch):
+    await machine.create()
+    assert (await api("POST", "/1.0/instances/c1/backups", {"name": "b"}))[0] == 200
+    path, write = machine.instances.backups.file("default", "c1", "b"), streams.write_file
+    archive = path.read_bytes()
+
+    async def removed_first(*arguments):
+        path.unlink()
+        await write(*arguments)
+
+    monkeypatch.setattr(streams, "write_file", removed_first)
+    monkeypatch.setattr(BackupStore, "file", lambda *_: path)  # it was there when the service looked
+    async with api.session.get("/1.0/instances/c1/backups/b/export") as response:
+        assert await response.read() == archive
+    assert (await api("GET", "/1.0/instances/c1/backups/b/export"))[0] == 404
 
 
 async def test_without_a_quorum_what_is_known_is_listed(tmp_path):

@@ -78,6 +78,20 @@ def _ended(task: asyncio.Task[Any]) -> None:
         log.error("task %s failed: %s", task.get_name(), error, exc_info=error)
 
 
+def report_error(loop: asyncio.AbstractEventLoop, context: dict[str, Any]) -> None:
+    """Log what a callback has raised: the exception handler of the daemon's loop.
+
+    If a TLS connection breaks just when writing to it goes on, asyncio closes its socket twice and trips over that. Everybody was told
+    of the loss by the first time, so this is no error.
+    """
+    twice = "_SelectorSocketTransport._call_connection_lost" in context["message"]
+    error = context.get("exception")
+    if twice and isinstance(error, AttributeError) and (error.obj, error.name) == (None, "close"):
+        log.debug("asyncio has closed a lost connection twice")
+    else:
+        loop.default_exception_handler(context)
+
+
 def gathered(call: Callable[[], object], within_s: float) -> Callable[[], None]:
     """Return how to ask for `call` on the running loop: it comes within so many seconds, once for all who have asked until then."""
     waiting = False

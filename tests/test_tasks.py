@@ -2,6 +2,7 @@ from __future__ import annotations
 
 import asyncio
 import logging
+import socket
 
 import pytest
 
@@ -64,3 +65,28 @@ async def test_what_is_gathered_in_turns_lets_others_in_between() -> None:
 
     assert await tasks.gather_in_turns(work(number) for number in range(3)) == [0, 1, 2]
     assert order[:5] == ["work", "other", "work", "other", "work"]
+
+
+async def test_a_connection_that_breaks_when_writing_goes_on_is_no_error(caplog: pytest.LogCaptureFixture) -> None:
+    loop, (ours, theirs) = asyncio.get_running_loop(), socket.socketpair()
+    loop.set_exception_handler(tasks.report_error)
+    lost = asyncio.Event()
+
+    class Writer(asyncio.Protocol):
+        def resume_writing(self) -> None:  # as the protocol of TLS, it writes at once
+            loop.remove_reader(theirs.fileno())
+            theirs.close()
+            transport.write(b"more")
+
+        def connection_lost(self, _error: Exception | None) -> None:
+            lost.set()
+
+    transport, _ = await loop.create_connection(Writer, sock=ours)
+    transport.set_write_buffer_limits(0)
+    transport.write(bytes(1 << 20))
+    loop.add_reader(theirs.fileno(), theirs.recv, 1 << 20)
+    await lost.wait()
+    loop.call_soon(lambda: None.close())  # any other mistake is told
+    await asyncio.sleep(0)
+    assert [record.levelname for record in caplog.records if record.levelno > logging.INFO] == ["ERROR"]
+    assert "<lambda>" in caplog.text

@@ -39,7 +39,7 @@ from incus_actors.services.cluster.peer_client import PeerClient
 from incus_actors.settings import Settings
 from incus_actors.state.queries.projects import names
 from incus_actors.state.schema import SCHEMA_VERSION
-from incus_actors.tasks import spawn
+from incus_actors.tasks import report_error, spawn
 from incus_actors.transport.lanes import Lanes
 
 log = logging.getLogger(__name__)
@@ -76,6 +76,7 @@ class MemberDaemon:
     async def main(self) -> int:
         """Start, wait, stop; return the exit code. Raises what keeps it from starting."""
         loop = asyncio.get_running_loop()
+        loop.set_exception_handler(report_error)
         for number in (signal.SIGTERM, signal.SIGINT):
             loop.add_signal_handler(number, self._ended.set)
         begin = time.monotonic()

@@ -18,6 +18,7 @@ from incus_actors.drivers.storage import mounts
 MARKER = "idmap"  #: the file in a volume that says which ids its files have on disk
 IDS = 1_000_000_000  #: that an instance can have
 _SHIFT_TIMEOUT_S = 3600.0
+_ZFS = ("zfs", "fuse.zfs")  #: each volume is a mount of its own, and all are alike
 _MARKER_BYTES_MAX = 64  #: an archive may have brought one of any size
 
 
@@ -31,6 +32,8 @@ class RootfsOwners:
         """Return whether the file system of `directory` can be mounted with an id map here; asks once."""
         found = mounts.holding(directory)
         device = str(directory.stat().st_dev) if found is None else f"{found.device} {found.kind} {found.point}"
+        if found is not None and found.kind in _ZFS:
+            device = found.kind
         if device not in self._idmapped:
             answer = await run_helper("rootfs_helper", ["probe"], [("path", str(directory))])
             self._idmapped[device] = answer["idmapped"] == "1"

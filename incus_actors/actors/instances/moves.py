@@ -33,7 +33,7 @@ from incus_actors.domain.leases.leases import SHARED
 from incus_actors.drivers.base import RunStatus, StopTimeoutError
 from incus_actors.drivers.storage import backup_files
 from incus_actors.drivers.storage.specs import VolumeSpec
-from incus_actors.errors import BadRequestError, MemberError, NotFoundError
+from incus_actors.errors import ApiError, BadRequestError, MemberError, NotFoundError
 from incus_actors.model.architectures import number_of
 from incus_actors.model.transaction import NOTHING, Transaction, joined
 from incus_actors.state.queries import instance_snapshots as snapshot_queries
@@ -276,6 +276,10 @@ class MovePlans:
         _log.info("instance %d has come; its start took %.0f ms", work.subject_id, (time.monotonic() - began) * 1e3)
         if error is not None:
             self._host.arrived[work.plan.created_at] = str(error)
+        try:  # on ZFS the passes have come as snapshots
+            await forget_moments(self._host, self._system, self._host.volume_of(self._host.record(work.subject_id)))
+        except ApiError as problem:
+            _log.warning("instance %d may keep snapshots of its move until the next one: %s", work.subject_id, problem)
 
 
 def change_of(host: Host, record: InstanceRecord, devices: dict[str, dict[str, str]]) -> InstanceChange:

@@ -15,10 +15,12 @@ import pytest
 from drivers_kit import mounts_naming, stream
 from zfs_kit import answering
 
+from incus_actors.drivers import commands
 from incus_actors.drivers.base import DriverError
 from incus_actors.drivers.images.base import ImageFiles
 from incus_actors.drivers.images.files import ImageFileStore
 from incus_actors.drivers.storage import loop
+from incus_actors.drivers.storage.base import ROUND
 from incus_actors.drivers.storage.generations import Subject, part_of
 from incus_actors.drivers.storage.specs import PoolSpec, VolumeSpec
 from incus_actors.drivers.storage.zfs.driver import ZfsStorage
@@ -407,14 +409,17 @@ async def test_leftovers_of_a_crash_are_removed(driver, pool):
     assert datasets(pool) == []
 
 
-async def test_a_volume_is_deleted_though_another_mount_namespace_has_it(driver, pool):
-    volume = custom(pool, "v")
+@pytest.mark.parametrize("followed", [False, True])
+async def test_a_volume_is_deleted_though_another_mount_namespace_has_it(driver, pool, followed):
+    volume = VolumeSpec(pool, "c1")
     await driver.create_volume(volume)
+    if followed:  # what is left of it becomes a copy
+        await driver.generations.capture(pool, [Subject(volume, "1@1")])
     command = ["unshare", "--mount", "sh", "-c", "echo; read end"]
     with subprocess.Popen(command, stdin=subprocess.PIPE, stdout=subprocess.PIPE) as other:
         other.stdout.readline()
         await driver.delete_volume(volume)
-    assert datasets(pool) == []
+    assert [name.partition("/")[0] for name in datasets(pool)] == ["replicas"] * followed
 
 
 async def test_twenty_cycles_leak_nothing(driver, pool, tmp_path):
@@ -426,3 +431,23 @@ async def test_twenty_cycles_leak_nothing(driver, pool, tmp_path):
         await driver.delete_volume(volume)
     assert datasets(pool) == []
     assert (mounts_naming(str(tmp_path)), sorted(tmp_path.rglob("*"))) == before
+
+
+async def test_few_commands_run_while_an_instance_that_moves_stands_still(driver, pool, monkeypatch):
+    source, target = custom(pool, "v"), custom(pool, "w")
+    path = await driver.create_volume(source)
+    await driver.create_snapshot(source, f"{ROUND}0")
+    program, ran = commands.program, []
+    async with driver.receiver(target, "zfs", moves=True) as receiver:
+        await receiver.receive(f"{ROUND}0", driver.send(source, f"{ROUND}0", "zfs"))
+        assert not driver.has_volume(target)
+        (path / "last").write_text("words")
+        with monkeypatch.context() as patch:
+            patch.setattr(commands, "program", lambda argv, within: ran.append(argv[1]) or program(argv, within))
+            await driver.create_snapshot(source, f"{ROUND}last")
+            await receiver.receive("", driver.send(source, f"{ROUND}last", "zfs", parent=f"{ROUND}0"))
+            await receiver.keep()
+            moved = await driver.activate_volume(target)
+    assert ran == ["snapshot", "receive", "send", "rename", "mount"]
+    assert (moved / "last").read_text() == "words"
+    assert run("zfs", "get", "-H", "-o", "value", "canmount", driver.dataset(target)) == "noauto\n"

@@ -10,6 +10,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import os
 import uuid
 from collections.abc import AsyncGenerator, AsyncIterator, Collection, Sequence
 from pathlib import Path
@@ -58,7 +59,7 @@ class ZfsStorage(ZfsPools):
     async def activate_volume(self, volume: VolumeSpec) -> Path:
         """Mount it if it isn't; return its path. Raises DriverError."""
         path, dataset = self.volume_path(volume), self.dataset(volume)
-        if not await tools.mounted(dataset):
+        if not await asyncio.to_thread(os.path.ismount, path) and not await tools.mounted(dataset):
             path.mkdir(mode=0o700, exist_ok=True)
             await run("zfs", "mount", dataset)
         return path
@@ -178,9 +179,12 @@ class ZfsStorage(ZfsPools):
     async def create_snapshot(self, volume: VolumeSpec, snapshot: str) -> None:
         """Keep the volume as it is now. Raises DriverError if the name is taken."""
         self._check_snapshot(snapshot)
-        if snapshot in await self.snapshots(volume):
-            raise DriverError(f'Snapshot "{snapshot}" already exists')
-        await run("zfs", "snapshot", f"{self.dataset(volume)}@{_SNAPSHOT}{snapshot}")
+        try:
+            await run("zfs", "snapshot", f"{self.dataset(volume)}@{_SNAPSHOT}{snapshot}")
+        except commands.CommandError as error:
+            if "already exists" in error.stderr:
+                raise DriverError(f'Snapshot "{snapshot}" already exists') from error
+            raise
 
     async def delete_snapshot(self, volume: VolumeSpec, snapshot: str) -> None:
         """Remove a snapshot. Idempotent."""
@@ -294,6 +298,23 @@ class ZfsStorage(ZfsPools):
             await self.destroy(self.dataset(volume))
             raise
 
+    async def prepare_place(self, volume: VolumeSpec, dataset: str) -> None:
+        """Give a dataset that is still being received the mount point of a volume, without mounting it. Raises DriverError."""
+        await run("zfs", "set", "canmount=noauto", dataset)
+        await run("zfs", "set", f"mountpoint={self.volume_path(volume)}", dataset)
+
+    async def take_prepared_place(self, volume: VolumeSpec, dataset: str) -> None:
+        """Make it the volume. Its instance stands still, and each command that writes waits for the disk: so the snapshots of the passes
+        stay, until the move has started the instance. Raises DriverError."""
+        await tools.when_free("zfs", "rename", dataset, self.dataset(volume))
+        try:
+            self.volume_path(volume).mkdir(mode=0o700, exist_ok=True)
+            await run("zfs", "mount", self.dataset(volume))
+            await self._hold(volume, strict=False)
+        except BaseException:
+            await self.destroy(self.dataset(volume))
+            raise
+
     async def settle(self, volume: VolumeSpec, dataset: str, *, strict: bool = False) -> None:
         """Give a dataset the place and the size of a volume. Raises DriverError, MemberError if it is too large and `strict`."""
         await self._move(dataset, self.dataset(volume), self.volume_path(volume))
@@ -322,6 +343,8 @@ class ZfsReceiver:
         self._size_max = 0 if moves else own_size(volume)  #: of all that comes together, 0: any
         self._snapshots: list[str] = []  #: that have come in
         self._whole = False
+        self._begun = False  #: a stream of ZFS has made the dataset
+        self._prepared = False  #: it has the mount point of the volume
 
     async def receive(self, snapshot: str, chunks: AsyncIterator[bytes]) -> None:
         """Take one snapshot, or ("") the volume itself. Raises DriverError."""
@@ -329,8 +352,11 @@ class ZfsReceiver:
         if snapshot:
             self._snapshots.append(snapshot)
         if self._form == ZFS:
-            again = ["-F"] if await tools.exists(self._dataset) else []
-            await commands.feed(chunks, "zfs", "receive", *again, "-u", self._dataset)
+            await commands.feed(chunks, "zfs", "receive", *(["-F"] if self._begun else []), "-u", self._dataset)
+            self._begun = True
+            if self._moves and snapshot.startswith(ROUND) and not self._prepared:  # the instance still runs
+                await self._storage.prepare_place(self._volume, self._dataset)
+                self._prepared = True
             return
         if self._form not in (TAR, RAW, BACKUP):
             raise BadRequestError(f"Unknown format of streams: {self._form}")
@@ -348,4 +374,7 @@ class ZfsReceiver:
         """Make it visible. Raises DriverError."""
         if not self._whole:
             raise DriverError("The volume itself is missing in the stream")
-        await self._storage.take_place(self._volume, self._dataset, self._snapshots, moves=self._moves)
+        if self._prepared:
+            await self._storage.take_prepared_place(self._volume, self._dataset)
+        else:
+            await self._storage.take_place(self._volume, self._dataset, self._snapshots, moves=self._moves)

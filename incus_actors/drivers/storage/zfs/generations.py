@@ -374,11 +374,11 @@ class ZfsGenerations:
         path = Path(await tools.value(dataset, "mountpoint"))
         aside = f"{self._replicas(pool)}/{uuid.uuid4().hex}"
         await self._storage.unmount(dataset)
+        with contextlib.suppress(OSError):  # first: another mount namespace keeps it busy until the directory goes
+            path.rmdir()
         await tools.when_free("zfs", "rename", dataset, aside)
         for key in ("mountpoint", "quota"):
             await run("zfs", "set", f"{key}=none", aside)
-        with contextlib.suppress(OSError):
-            path.rmdir()
         return True
 
 

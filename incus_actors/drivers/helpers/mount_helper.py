@@ -17,7 +17,7 @@ import sys
 
 sys.path.insert(0, os.path.dirname(__file__))
 import beneath  # type: ignore[import-not-found]
-from conversation import import_nothing, receive, send  # type: ignore[import-not-found]
+from conversation import import_nothing, receive, send, send_fields  # type: ignore[import-not-found]
 
 _CLONE_NEWNS, _CLONE_NEWUSER = 0x00020000, 0x10000000
 _OPEN_TREE, _MOVE_MOUNT, _MOUNT_SETATTR = 428, 429, 442  # the same numbers on every architecture
@@ -149,13 +149,11 @@ def attach(request: dict[str, str]) -> str:
 
 def begin(path: str, pid: str) -> None:
     """Give a container its disks just before its init begins (lxc.hook.start-host). Raises Refused, OSError."""
-    import json  # only here: it costs a third of the start-up time
-
-    with open(path) as file:
-        requests = json.load(file)
+    with open(path, "rb") as given:  # messages, for the module json would cost every start 10 ms
+        requests = [dict(fields) for fields in iter(lambda: receive(given.fileno()), [])]
     user = user_namespace(pid)
     trees = [(*cloned(request, user), request) for request in requests]
-    with open(f"{path}.made", "w") as file:
+    with open(f"{path}.made", "wb") as file:
         inside: list[int] = []
         if trees:
             lock = any(request["readonly"] for request in requests)
@@ -164,7 +162,7 @@ def begin(path: str, pid: str) -> None:
             request["target"]: place(tree, request, is_directory)
             for tree, (_, is_directory, request) in zip(inside, trees, strict=True)
         }
-        json.dump(made, file)
+        send_fields(file.fileno(), list(made.items()))
 
 
 def enter(request: dict[str, str], user: int, trees: list[tuple[int, bool]], *, lock: bool) -> list[int]:
@@ -269,7 +267,7 @@ def main() -> int:
     """Run `attach <socket>`, `detach <socket>`, `look <socket>` or `hook <file>`; what liblxc appends for a hook is left alone."""
     command, argument = sys.argv[1:3]
     if command == "hook":
-        return hook(argument)
+        os._exit(hook(argument))  # no time for the interpreter's farewell: the container waits
     control = int(argument)
     os.set_inheritable(control, False)
     request = dict(receive(control))

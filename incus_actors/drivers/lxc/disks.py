@@ -6,7 +6,6 @@ daemon that comes later. Called by drivers/lxc/driver.py; the mounting itself is
 
 from __future__ import annotations
 
-import json
 import shlex
 from collections.abc import Mapping
 from pathlib import Path
@@ -14,7 +13,7 @@ from typing import Final
 
 from incus_actors.domain.disk_devices import inside_path, is_required
 from incus_actors.drivers.base import DriverError, InstanceSpec
-from incus_actors.drivers.child import helper_argv, run_helper
+from incus_actors.drivers.child import decode_fields, encode_fields, helper_argv, run_helper
 from incus_actors.drivers.lxc import device_notes
 from incus_actors.model.config_values import is_true
 
@@ -42,7 +41,7 @@ def note(spec: InstanceSpec, disks: Mapping[str, Disk]) -> None:
 def note_started(spec: InstanceSpec) -> None:
     """Record what a container was given with `start_command`, and which mount points were made for it."""
     try:
-        made: dict[str, str] = json.loads(_start_file(spec, ".made").read_text())
+        made = dict(decode_fields(_start_file(spec, ".made").read_bytes()[4:]))
     except (OSError, ValueError):
         made = {}
     note(spec, {name: _with_made(disk, made.get(disk["path"], "")) for name, disk in disks_of(spec).items()})
@@ -149,7 +148,8 @@ async def start_command(spec: InstanceSpec) -> str:
     if not requests:
         return ""
     path = _start_file(spec)
-    path.write_text(json.dumps(sorted(requests, key=lambda request: request["target"])))
+    requests.sort(key=lambda request: request["target"])
+    path.write_bytes(b"".join(encode_fields(request.items()) for request in requests))
     _start_file(spec, ".error").unlink(missing_ok=True)
     return shlex.join(helper_argv("mount_helper", "hook", str(path)))
 
@@ -163,7 +163,7 @@ def start_error(spec: InstanceSpec) -> str:
 
 
 def _start_file(spec: InstanceSpec, suffix: str = "") -> Path:
-    return spec.instance_dir / f"start-disks.json{suffix}"
+    return spec.instance_dir / f"start-disks{suffix}"
 
 
 async def _out(spec: InstanceSpec, pid: int, disk: Disk) -> None:

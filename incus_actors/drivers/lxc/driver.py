@@ -117,10 +117,11 @@ class LxcDriver:
         """Make the volume fit to start: owners for the id map (unless the mount maps them), directories."""
         await self._starter.prepare(spec)
 
-    async def foresee(self, disk_name: str, volumes: Path | None) -> None:
+    async def foresee(self, disk_name: str, volumes: Path | None, *, nics: bool = True) -> None:
         """See Foresight."""
         with contextlib.suppress(ApiError, OSError):  # whoever needs it says what is wrong
-            await self._helper.warm_up()
+            if nics:
+                await self._helper.warm_up()
             if volumes is not None:
                 await self._starter.spares.foresee(disk_name)
                 await self._host.owners.idmapped_mounts(volumes)

@@ -292,15 +292,18 @@ class InstanceCreator:
                 await disks.look(self._host, checked.project, {}, plan.spec.devices)
             await self._host.driver.check(plan.spec)
             await finish_leftovers(self._host, self._plans, plan.new.project_id, plan.new.name)
-            self._host.check_new(
-                VolumeSpec(pool_spec(plan.pool), checked.post.name, checked.project, type_of(checked.post))
-            )
+            volume = VolumeSpec(pool_spec(plan.pool), checked.post.name, checked.project, type_of(checked.post))
+            self._host.check_new(volume)
         except ApiError as error:
             raise BadRequestError(f"{RECORD}{error}") from None
         instance_id = 0
         try:
             with self._plans.new("instance.create") as creation:
                 instance_id = await self._insert(checked, plan.new, creation)
+                if checked.post.start:  # its helpers load while its files are made
+                    nics = any(device.get("type") == "nic" for device in plan.spec.devices.values())
+                    around = self._host.volume_path(volume).parent
+                    await self._host.driver.foresee(volume.kind, volume.disk_name, around, nics=nics)
                 volume = await self._plans.run(creation, contents, subject_id=instance_id, stays=report.stays)
                 self._tell_created(instance_id, volume.pool.name, caller)
                 if checked.post.start:

@@ -57,7 +57,7 @@ class MemberVolumes:
                 if response.status != 200:
                     raise MemberError(f"The source failed: {_reason(await response.read())}")
                 with streaming():
-                    yield _reported(response.content.iter_chunked(_CHUNK_BYTES), member_id)
+                    yield _reported(response.content.iter_any(), member_id)
         except (aiohttp.ClientConnectorError, aiohttp.ServerTimeoutError, TimeoutError) as error:
             reason = self._forwarder.offline(member_id)
             raise MemberUnreachableError(f"{NOT_READY}: {reason}" if reason else NOT_READY) from error

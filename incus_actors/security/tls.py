@@ -22,6 +22,7 @@ T = TypeVar("T")
 
 _RECORD_BYTES = 16 << 10  #: a TLS record decrypts to no more
 _FLUSH_BYTES = 64 << 10
+_PARTIAL_WRITE = 1  #: SSL_MODE_ENABLE_PARTIAL_WRITE, which pyOpenSSL sets and has no name for
 
 
 class PeerIdentity(Struct, frozen=True):
@@ -138,16 +139,7 @@ class BioTLSObject:
     def write(self, data: Any) -> int:
         """Encrypt `data`; return its length. Never a part of it: asyncio copies what is left over each time, which for large
         answers cost more than the encryption."""
-        return self._call(self._send_all, data)
-
-    def _send_all(self, data: Any) -> int:
-        """OpenSSL takes one record at a time, as pyOpenSSL has it set up."""
-        with memoryview(data) as view:
-            for begin in range(0, len(view), _RECORD_BYTES):
-                record = view[begin : begin + _RECORD_BYTES]
-                if self._connection.send(record) != len(record):
-                    raise ssl.SSLError(ssl.SSL_ERROR_SSL, "a TLS record was taken in part")
-            return len(view)
+        return self._call(self._connection.send, data) if data else 0
 
     def unwrap(self) -> None:
         """Send close_notify; raise SSLWantReadError until the peer's has come."""
@@ -217,6 +209,7 @@ def _server_context(certificate_file: Path, key_file: Path) -> SSL.Context:
     context.set_verify(SSL.VERIFY_PEER, _accept_any)  # ask, never require
     context.set_session_cache_mode(SSL.SESS_CACHE_OFF)  # a resumed session would carry a stale identity
     context.set_options(SSL.OP_NO_TICKET | SSL.OP_NO_COMPRESSION)
+    context.clear_mode(_PARTIAL_WRITE)  # else each call takes one record
     context.set_alpn_select_callback(_select_alpn)
     return context
 

@@ -235,23 +235,31 @@ class ArrivalsActor(Actor):
 
     async def _while_wanted(self, chunks: AsyncIterator[bytes], claim: str) -> AsyncGenerator[bytes, None]:
         """Yield the same. Raises ConflictError as soon as the old place keeps the instance, however silent the stream is."""
-        given_up = spawn(self._given_up(claim), name="watch over a move")
-        piece: asyncio.Task[bytes | None] | None = None
+        waiting: asyncio.Timeout | None = None
+
+        async def watch() -> None:
+            await self._given_up(claim)
+            if waiting is not None:
+                waiting.reschedule(asyncio.get_running_loop().time())
+
+        given_up = spawn(watch(), name="watch over a move")
         try:
-            while True:
-                piece = spawn(_next(chunks), name="next piece of a move")
-                await asyncio.wait({piece, given_up}, return_when=asyncio.FIRST_COMPLETED)
-                if not piece.done():
-                    raise ConflictError("The instance stays where it is")
-                chunk = piece.result()
+            while not given_up.done():
+                try:
+                    async with asyncio.timeout(None) as waiting:
+                        chunk = await anext(chunks, None)
+                except TimeoutError:
+                    if given_up.done():
+                        break
+                    raise
+                finally:
+                    waiting = None
                 if chunk is None:
                     return
                 yield chunk
         finally:
             given_up.cancel()
-            if piece is not None and not piece.done():
-                piece.cancel()
-                await asyncio.wait({piece})
+        raise ConflictError("The instance stays where it is")
 
     def _is_sent(self, claim: str) -> bool:
         """Whether the old place still has the instance, and means to give it away."""
@@ -317,10 +325,6 @@ async def _whole(first: bytes, rest: AsyncIterator[bytes]) -> AsyncIterator[byte
     yield first
     async for chunk in rest:
         yield chunk
-
-
-async def _next(chunks: AsyncIterator[bytes]) -> bytes | None:
-    return await anext(chunks, None)
 
 
 async def _answer(ready: asyncio.Future[list[object]]) -> list[object]:

@@ -68,21 +68,28 @@ class Unpacking:
     def __init__(self, chunks: AsyncIterator[bytes], counted: Callable[[int], None] | None = None) -> None:
         self._chunks = chunks
         self._counted = counted
-        self._buffer = bytearray()
+        self._chunk, self._at = b"", 0  #: what has come last, and how much of it was taken
         self._open = False
+        self._size = 0  #: what is still to come of the current piece
 
-    async def _take(self, size: int) -> bytes:
-        while len(self._buffer) < size:
+    async def _some(self, most: int) -> bytes:
+        """Return the next bytes as they have come: gathering them would copy every byte of a volume three times."""
+        while self._at == len(self._chunk):
             try:
-                chunk = await anext(self._chunks)
+                self._chunk, self._at = await anext(self._chunks), 0
             except StopAsyncIteration:
                 raise DriverError(f"{HELD} ended early") from None
-            self._buffer += chunk
             if self._counted is not None:
-                self._counted(len(chunk))
-        taken = bytes(self._buffer[:size])
-        del self._buffer[:size]
+                self._counted(len(self._chunk))
+        taken = self._chunk[self._at : self._at + most]
+        self._at += len(taken)
         return taken
+
+    async def _take(self, size: int) -> bytes:
+        taken = bytearray()
+        while len(taken) < size:
+            taken += await self._some(size - len(taken))
+        return bytes(taken)
 
     async def head(self) -> Head:
         """Return what the stream holds. Raises DriverError when it is none."""
@@ -103,26 +110,29 @@ class Unpacking:
         """Yield each item with its bytes, which must be read before the next. Raises DriverError at an early end."""
         for item in self._left:
             self._open = True
-            yield item, self._pieces()
+            yield item, self._rest()
             async for _ in self._rest():
                 pass  # a format that ends before its bytes do
         if await self._take(len(_END)) != _END:
             raise DriverError(f"{HELD} is damaged")
 
-    async def _pieces(self) -> AsyncIterator[bytes]:
-        async for piece in self._rest():
-            yield piece
-
     async def _rest(self) -> AsyncIterator[bytes]:
         while self._open:
-            mark = await self._take(4)
-            if mark == _FAILED:
-                size = min(int.from_bytes(await self._take(4), "big"), _REASON_BYTES_MAX)
-                raise DriverError(f"The source failed: {(await self._take(size)).decode(errors='replace')}")
-            size = int.from_bytes(mark, "big")
-            if size > _PIECE_BYTES_MAX:
-                raise DriverError(f"{HELD} is damaged")
-            if not size:
-                self._open = False
-                return
-            yield await self._take(size)
+            if self._size:
+                taken = await self._some(self._size)
+                self._size -= len(taken)
+                yield taken
+            else:
+                self._size = await self._next_size()
+                self._open = bool(self._size)
+
+    async def _next_size(self) -> int:
+        """Return that of the next piece, 0 at the end of an item. Raises DriverError."""
+        mark = await self._take(4)
+        if mark == _FAILED:
+            size = min(int.from_bytes(await self._take(4), "big"), _REASON_BYTES_MAX)
+            raise DriverError(f"The source failed: {(await self._take(size)).decode(errors='replace')}")
+        size = int.from_bytes(mark, "big")
+        if size > _PIECE_BYTES_MAX:
+            raise DriverError(f"{HELD} is damaged")
+        return size

@@ -223,11 +223,11 @@ class DirGenerations:
             if before is not None and not is_new:
                 before.rename(place / name)
                 (place / name / MADE).touch()
-                await asyncio.to_thread(_keep_names, place)
+                await asyncio.to_thread(trees.keep_names, place)
                 return
             await asyncio.to_thread(settle, place)
             coming.rename(place / name)
-            await asyncio.to_thread(_keep_names, place)
+            await asyncio.to_thread(trees.keep_names, place)
         finally:
             await trees.remove_tree(coming)
 
@@ -358,15 +358,6 @@ def _point(place: Path, key: str, volume: Path) -> None:
     if not link.is_symlink() or link.readlink() != volume:
         link.unlink(missing_ok=True)
         link.symlink_to(volume)
-
-
-def _keep_names(directory: Path) -> None:
-    """Return when the names in a directory are on the disk."""
-    descriptor = os.open(directory, os.O_RDONLY | os.O_DIRECTORY)
-    try:
-        os.fsync(descriptor)
-    finally:
-        os.close(descriptor)
 
 
 def _reason(error: Exception) -> str:

@@ -11,7 +11,7 @@ import shutil
 from pathlib import Path
 
 from incus_actors.drivers.base import DriverError
-from incus_actors.drivers.commands import run
+from incus_actors.drivers.commands import run, run_quietly
 from incus_actors.errors import BadRequestError, MemberError
 from incus_actors.model.config_values import parse_size
 
@@ -70,6 +70,12 @@ async def attach(path: Path) -> str:
     if found:
         return found[0]
     return (await run("losetup", "--find", "--nooverlap", "--show", "--", str(path))).strip()
+
+
+async def bypass_cache(path: Path) -> None:
+    """Let the loop devices of a file use direct I/O, where its file system can: else every block is copied, and kept in memory, twice."""
+    for device in devices(path):
+        await run_quietly("losetup", "--direct-io=on", device)
 
 
 async def detach(path: Path) -> None:

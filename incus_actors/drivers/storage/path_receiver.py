@@ -41,6 +41,11 @@ class PathReceiver:
 
     async def receive(self, snapshot: str, chunks: AsyncIterator[bytes]) -> None:
         """Take one snapshot, or ("") the volume itself. Raises DriverError."""
+        await self._receive(snapshot, chunks)
+        if self._last is not None and self._is_pass(snapshot):
+            await self._storage.persist(self._last)  # now, while the instance runs
+
+    async def _receive(self, snapshot: str, chunks: AsyncIterator[bytes]) -> None:
         storage, before, passed = self._storage, self._last, self._is_pass(self._name)
         if self._form == TAR and before is not None and passed:
             await storage.take_changes(chunks, before)
@@ -95,3 +100,5 @@ class PathReceiver:
             if ready.exists():
                 await storage.drop_tree(ready)
         self.kept = True
+        if self._moves:  # the old place removes its volume next
+            await storage.persist(path)

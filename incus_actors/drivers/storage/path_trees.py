@@ -71,6 +71,10 @@ class PathTrees(PoolPaths):
         """Give a finished tree its place; the source may stay behind, to be dropped."""
         await asyncio.to_thread(source.rename, target)
 
+    async def persist(self, tree: Path) -> None:
+        """Return when a tree that has come in would outlast a loss of power, under this name. Raises DriverError."""
+        await trees.sync(tree)
+
     async def limit(self, pool: PoolSpec, path: Path, size: int) -> None:
         """Let a tree grow to `size` bytes at most, 0: as far as it can."""
 

@@ -16,9 +16,9 @@ from typing import Final
 from incus_actors.drivers import commands
 from incus_actors.drivers.child import helper_argv
 from incus_actors.drivers.helpers.storage.changes_helper import vanished
+from incus_actors.drivers.storage import trees
 from incus_actors.drivers.storage.path_storage import tar_of
 
-SYNC_S: Final = 3600.0  #: others may have written many GiB to that disk; whoever moves an instance gives up before
 #: tar's exit code; it is 2 for what goes while the tree is looked through, as for a disk that fails
 _CHANGED: Final = 1
 
@@ -33,7 +33,7 @@ async def changes_of(path: Path, notes: Path, *, still: bool) -> AsyncGenerator[
     began = int(time.time()) - 1  # the kernel's time of files is a few milliseconds late
     files, unread = notes / "files", set[str]()
     if not still:
-        await commands.run("sync", "--file-system", str(path), timeout_s=SYNC_S)
+        await trees.sync(path)
     try:
         async with contextlib.aclosing(tar_of(path, notes=notes)) as chunks:
             async for chunk in chunks:
@@ -49,7 +49,7 @@ async def changes_of(path: Path, notes: Path, *, still: bool) -> AsyncGenerator[
         unread = set(map(os.fsdecode, gone))
     if not still:
         await asyncio.to_thread(_count_from, files, began)
-        await commands.run(*helper_argv("storage/notes_helper", str(files), *unread), timeout_s=SYNC_S)
+        await commands.run(*helper_argv("storage/notes_helper", str(files), *unread), timeout_s=trees.SYNC_S)
 
 
 def _count_from(notes: Path, began: int) -> None:

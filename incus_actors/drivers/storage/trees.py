@@ -18,6 +18,7 @@ from incus_actors.drivers.commands import CommandError, run
 
 INCOMING, DELETING, SENDING = ".incoming-", ".deleting-", ".sending-"
 UNFINISHED = (INCOMING, DELETING, SENDING)
+SYNC_S = 3600.0  #: others may have written many GiB to that disk; whoever moves an instance gives up before
 _AT_FDCWD, _RENAME_EXCHANGE = -100, 2
 
 _libc = ctypes.CDLL(None, use_errno=True)
@@ -47,6 +48,20 @@ async def empty_tree(path: Path) -> None:
     """Remove what is in a directory. Raises DriverError."""
     for entry in list(path.iterdir()):
         await remove_tree(entry)
+
+
+def keep_names(directory: Path) -> None:
+    """Return when the names in a directory are on the disk. Raises OSError."""
+    descriptor = os.open(directory, os.O_RDONLY | os.O_DIRECTORY)
+    try:
+        os.fsync(descriptor)
+    finally:
+        os.close(descriptor)
+
+
+async def sync(path: Path) -> None:
+    """Return when all that was written to the file system of a path is on its disk. Raises DriverError."""
+    await run("sync", "--file-system", str(path), timeout_s=SYNC_S)
 
 
 def exchange(one: Path, other: Path) -> None:

@@ -14,6 +14,7 @@ from msgspec.structs import replace
 
 from incus_actors.actors.storage.messages import RefreshVolume, UndoRefresh
 from incus_actors.actors.storage.refresh import refresh, undo_refresh
+from incus_actors.drivers import commands
 from incus_actors.drivers.base import DriverError, ProgressReport
 from incus_actors.drivers.images.base import ImageFiles
 from incus_actors.drivers.images.files import ImageFileStore
@@ -272,3 +273,14 @@ async def test_a_second_archive_is_never_unpacked_over_a_first_rootfs(
     with pytest.raises(DriverError, match="rootfs in the metadata"):
         await storage.create_volume(VolumeSpec(POOL, "evil"), image=evil)
     assert not (tmp_path / "storage-pools/local/containers/evil").exists()
+
+
+async def test_a_volume_that_has_moved_here_is_on_the_disk(storage: DirStorage) -> None:
+    """The old place removes it next."""
+    volume, moved = (VolumeSpec(POOL, name, kind="custom") for name in ("v", "moved"))
+    (await storage.create_volume(volume) / "file").write_bytes(b"x" * 100_000)
+    async with storage.receiver(moved, "tar", moves=True) as receiver:
+        await receiver.receive("", storage.send(volume, "", "tar"))
+        await receiver.keep()
+    extents = await commands.run("filefrag", "-v", str(storage.volume_path(moved) / "file"))
+    assert "delalloc" not in extents

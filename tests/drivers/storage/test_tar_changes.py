@@ -13,9 +13,10 @@ import pytest
 
 from incus_actors.actors.instances.departures import SILENT_S
 from incus_actors.drivers import commands
-from incus_actors.drivers.storage import mounts, tar_changes
+from incus_actors.drivers.storage import mounts, tar_changes, trees
 from incus_actors.drivers.storage.path_storage import untar
-from incus_actors.drivers.storage.tar_changes import SYNC_S, changes_of
+from incus_actors.drivers.storage.tar_changes import changes_of
+from incus_actors.drivers.storage.trees import SYNC_S
 
 
 @pytest.mark.real  # these have a disk
@@ -47,11 +48,12 @@ async def test_a_disk_may_take_long_to_write_what_others_have(tmp_path, monkeypa
         return await run(*argv, timeout_s=timeout_s, within=within)
 
     monkeypatch.setattr(commands, "run", noted)
+    monkeypatch.setattr(trees, "run", noted)
     for directory in (tree := tmp_path / "tree", notes := tmp_path / "notes"):
         directory.mkdir()
     async for _ in changes_of(tree, notes, still=False):
         pass
-    assert set(given) == {SYNC_S}
+    assert given == [SYNC_S, SYNC_S]
     assert SYNC_S > SILENT_S
 
 

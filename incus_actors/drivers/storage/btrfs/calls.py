@@ -124,17 +124,6 @@ def snapshot(source: Path, target: Path, *, writable: bool = False) -> None:
         os.close(subvolume)
 
 
-def write_down(path: Path) -> None:
-    """Have all written to the disk that the file system of a directory has in memory only. Raises OSError."""
-    descriptor = os.open(path, os.O_RDONLY | os.O_DIRECTORY | os.O_NOFOLLOW)
-    try:
-        if _libc.syncfs(descriptor) < 0:
-            error = ctypes.get_errno()
-            raise OSError(error, os.strerror(error), str(path))
-    finally:
-        os.close(descriptor)
-
-
 def destroy(path: Path) -> None:
     """Remove a subvolume; the kernel frees its room later. Raises OSError."""
     parent = os.open(path.parent, os.O_RDONLY | os.O_DIRECTORY)

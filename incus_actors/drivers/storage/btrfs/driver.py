@@ -8,7 +8,6 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
-import logging
 import stat
 from collections.abc import AsyncGenerator, AsyncIterator, Mapping
 from concurrent.futures import ThreadPoolExecutor
@@ -31,8 +30,6 @@ from incus_actors.drivers.storage.specs import PoolSpec, Usage, VolumeSpec
 from incus_actors.errors import BadRequestError
 from incus_actors.model.config_values import is_true
 from incus_actors.tasks import spawn
-
-_log = logging.getLogger(__name__)
 
 BTRFS = "btrfs"  #: the format of streams that only btrfs understands
 _OPTIONS = "user_subvol_rm_allowed"
@@ -110,6 +107,8 @@ class BtrfsStorage(PathStorage):
         except DriverError:
             target.rmdir()
             raise
+        if options.startswith("loop,"):
+            await loop.bypass_cache(Path(source))
 
     async def _refuse_or_clear(self, pool: PoolSpec, target: Path) -> None:
         """What is mounted there already was made by an interrupted attempt; it is taken away unless it holds volumes.
@@ -259,11 +258,7 @@ class BtrfsStorage(PathStorage):
                 with contextlib.suppress(TimeoutError):
                     await asyncio.wait_for(filled.wait(), WRITE_EVERY_S)
                     return
-                try:
-                    await in_thread(kernel.write_down, tree)
-                except DriverError as error:  # the snapshot will fail as well, and say so
-                    _log.info("an image is not written down early: %s", error)
-                    return
+                await tools.write_early(tree)
 
         writing = spawn(write(), name="write an image down")
         try:
@@ -291,6 +286,10 @@ class BtrfsStorage(PathStorage):
             await asyncio.to_thread(source.rename, target)
             return
         await self.clone_tree(source, target, readonly=readonly)
+
+    async def persist(self, tree: Path) -> None:
+        """See PathTrees. What is in a snapshot, or has come in a stream of btrfs, is on the disk already."""
+        await in_thread(trees.keep_names, tree.parent)
 
     async def drop_tree(self, path: Path) -> None:
         """Remove a subvolume with those inside it, or a directory with subvolumes in it; from time to time the quota
@@ -414,7 +413,8 @@ class BtrfsStorage(PathStorage):
         # It follows links in what it has received: it gets no other root than that, and no host around it.
         pool = self._base / target.relative_to(self._base).parts[0]
         command = ("btrfs", "receive", "-q", "-e", "--chroot", "-m", str(pool), str(target.parent))
-        await commands.feed(held(), *command, within=commands.Within((pool,)))
+        async with contextlib.aclosing(tools.written_behind(held(), pool)) as stream:
+            await commands.feed(stream, *command, within=commands.Within((pool,)))
         if len(made := come()) != 1:
             raise DriverError("The stream of a volume held no subvolume")
         made[0].rename(target)

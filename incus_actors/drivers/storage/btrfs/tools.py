@@ -6,8 +6,11 @@ while it looks for subvolumes.
 
 from __future__ import annotations
 
+import asyncio
+import logging
 import re
 import subprocess
+from collections.abc import AsyncGenerator, AsyncIterator
 from pathlib import Path
 from typing import Final
 
@@ -20,9 +23,13 @@ from incus_actors.drivers.storage import mounts
 from incus_actors.drivers.storage.btrfs import calls as kernel
 from incus_actors.drivers.storage.btrfs.calls import in_thread
 from incus_actors.drivers.storage.trees import remove_tree
+from incus_actors.tasks import spawn
+
+_log = logging.getLogger(__name__)
 
 _SUBVOLUME_INODE = 256
 WALK_S: Final = 600.0
+BEHIND_BYTES: Final = 32 << 20
 _UUID = re.compile(r"[0-9a-f]{8}(-[0-9a-f]{4}){3}-[0-9a-f]{12}")
 _VERSION = re.compile(r"v([0-9.]+)")
 
@@ -122,6 +129,29 @@ async def forget_stale_groups(root: Path) -> None:
     groups = await commands.run("btrfs", "qgroup", "show", "--raw", "-r", str(root))
     for group in stale_groups(groups, await commands.run("btrfs", "subvolume", "list", str(root))):
         await commands.run_quietly("btrfs", "qgroup", "destroy", group, str(root))
+
+
+async def written_behind(chunks: AsyncIterator[bytes], pool: Path) -> AsyncGenerator[bytes, None]:
+    """Yield the same, and have the pool write to its disk meanwhile: `btrfs receive` waits at its end for all that is still in memory."""
+    writing: asyncio.Task[None] | None = None
+    size = 0
+    try:
+        async for chunk in chunks:
+            yield chunk
+            size += len(chunk)
+            if size >= BEHIND_BYTES and (writing is None or writing.done()):
+                writing, size = spawn(write_early(pool), name="write a stream down"), 0
+    finally:
+        if writing is not None:
+            await asyncio.wait([writing])  # it keeps the pool from being unmounted
+
+
+async def write_early(path: Path) -> None:
+    """Have a file system write to its disk what somebody will wait for soon. If that fails, he is told."""
+    try:
+        await in_thread(kernel.settle, path)
+    except DriverError as error:
+        _log.info("nothing is written down early: %s", error)
 
 
 async def drop(path: Path) -> None:

@@ -181,7 +181,7 @@ class ZfsStorage(ZfsPools):
         self._check_snapshot(snapshot)
         try:
             await run("zfs", "snapshot", f"{self.dataset(volume)}@{_SNAPSHOT}{snapshot}")
-        except commands.CommandError as error:
+        except CommandError as error:
             if "already exists" in error.stderr:
                 raise DriverError(f'Snapshot "{snapshot}" already exists') from error
             raise

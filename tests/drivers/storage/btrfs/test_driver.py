@@ -203,6 +203,29 @@ async def no_more_than_its_size(driver, pool, volume):
     await driver.delete_volume(small)
 
 
+async def test_a_volume_that_has_moved_here_is_on_the_disk_under_its_name(driver, pool):
+    """The old place removes it next; after a loss of power it would be unfinished work here, and removed as well."""
+    volume, moved = custom(pool, "v"), custom(pool, "moved")
+    await driver.create_volume(volume)
+    async with driver.receiver(moved, BTRFS, moves=True) as receiver:
+        await receiver.receive("", driver.send(volume, "", BTRFS))
+        await receiver.keep()
+        assert "default_moved" in run("btrfs", "inspect-internal", "dump-tree", "-t", "5", pool.config["source"])
+
+
+async def test_the_file_of_a_pool_is_not_cached_twice(pool):
+    assert run("losetup", "--noheadings", "--output=DIO", "--associated", pool.config["source"]).split() == ["1"]
+
+
+async def test_a_long_stream_is_written_down_while_it_comes(monkeypatch, tmp_path):
+    synced = []
+    monkeypatch.setattr(tools, "BEHIND_BYTES", 100)
+    monkeypatch.setattr(kernel, "settle", synced.append)
+    for size, expected in ((99, []), (150, [tmp_path])):
+        assert b"".join([one async for one in tools.written_behind(stream(bytes(size), 10), tmp_path)]) == bytes(size)
+        assert synced == expected
+
+
 async def test_disks_are_sparse_files(driver, pool):
     disk = VolumeSpec(pool, "d", kind="custom", content="block", config={"size": "1GiB"})
     await driver.create_volume(disk)

@@ -156,6 +156,13 @@ async def prepare(helper: NetworkHelper, spec: InstanceSpec) -> None:
             raise DriverError(f'Failed to start device "{name}": {error}') from error
 
 
+async def limit_again(helper: NetworkHelper, spec: InstanceSpec) -> None:
+    """Set the rates towards a running machine anew: libvirt removes them from the interfaces that it opens. Raises DriverError."""
+    for nic in noted(spec).values():
+        if rates_bytes(nic)[0]:
+            await _tune(helper, nic)
+
+
 class Hands(Protocol):
     """What gives a running instance a nic and takes it away; both raise DriverError."""
 

@@ -15,6 +15,7 @@ import pytest
 from msgspec.structs import replace
 
 from incus_actors.drivers.base import ExecRequest, InstanceSpec, RunStatus
+from incus_actors.drivers.lxc.config import host_interface
 from incus_actors.drivers.qemu.driver import QemuDriver
 from incus_actors.drivers.qemu.memory import FILE
 from incus_actors.errors import BadRequestError
@@ -99,7 +100,12 @@ async def test_a_machine_has_what_it_was_given_and_hears_its_power_button(driver
     together = threading.Barrier(40)
     await asyncio.gather(*(driver._hypervisor.call(lambda _: together.wait(BOOT_S)) for _ in range(together.parties)))
 
-    # a processor comes while it runs
+    # a nic that has begun without a limit gets one
+    spec = replace(spec, devices={**spec.devices, "eth0": {**spec.devices["eth0"], "limits.ingress": "8Mbit"}})
+    await driver.update_devices(spec)
+    assert b"rate 8Mbit" in subprocess.check_output(["tc", "qdisc", "show", "dev", host_interface(spec, "eth0")])
+
+    # a processor comes, too
     spec = replace(spec, config={**spec.config, "limits.cpu": "2"})
     await driver.apply_limits(spec)
     online = "until echo 1 >/sys/devices/system/cpu/cpu1/online; do usleep 100000; done; nproc"

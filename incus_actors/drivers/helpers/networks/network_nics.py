@@ -166,7 +166,8 @@ class Nics:
         rate = request["rate_bytes"]
         if rate:
             burst = max(rate // 100, 16384)
-            self._ip.tc("add", "tbf", index, TBF_HANDLE, parent=TC_H_ROOT, rate=rate, burst=burst, latency="100ms")
+            # not "add": libvirt gives the interface of a machine a queue of its own choice
+            self._ip.tc("replace", "tbf", index, TBF_HANDLE, parent=TC_H_ROOT, rate=rate, burst=burst, latency="100ms")
         if request["bridge"]:
             self._ip.brport("set", index=index, isolated=int(request["isolated"]))
             self._nic_routes(self._links.need(request["bridge"])["index"], request)

@@ -331,7 +331,7 @@ class Host(Struct, dict=True):
         found = queries.root_pool(self.database(), record.node_id, record.project, record.name)
         _, device = root_disk(record.expanded_devices)
         pool = self.pool(found or device.get("pool", ""))
-        return VolumeSpec(pool_spec(pool), record.name, record.project, record.type, _volume_config(device))
+        return VolumeSpec(pool_spec(pool), record.name, record.project, record.type, volume_config(device))
 
     def check_new(self, volume: VolumeSpec) -> None:
         """Raise ConflictError if the files of a volume to be are there already. To be asked before there is a plan: one that fails
@@ -428,8 +428,9 @@ def pool_spec(pool: PoolRecord) -> PoolSpec:
     return PoolSpec(pool.name, pool.driver, pool.config)
 
 
-def _volume_config(device: Mapping[str, str]) -> dict[str, str]:
-    return {"size": device["size"]} if device.get("size") else {}
+def volume_config(root: Mapping[str, str]) -> dict[str, str]:
+    """Return what a root disk says of its volume."""
+    return {key: root[key] for key in ("size", "size.state") if root.get(key)}
 
 
 def source_of(project: str, name: str) -> str:

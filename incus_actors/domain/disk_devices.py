@@ -68,12 +68,18 @@ _OPTIONS: Final[dict[str, Callable[[str], None]]] = {
     "source": _anything,
     "type": _anything,
 }
+STATE_SIZE_DEFAULT: Final = "500MiB"  #: as in Incus
 DRIVES: Final = ("agent:config", "cloud-init:config")  #: CD-ROMs that virtual machines are given files on
 #: Their texts need no option's name
 _BARE: Final = frozenset(["limits.max", "limits.read", "limits.write", "propagation"])
 _CONTAINERS_HAVE_NO: Final = {"io.cache": "IO cache", "io.bus": "IO bus"}
 #: Looked at when an instance is made or starts, never while it runs.
 _INDIFFERENT: Final = ("boot.priority", "initial.", "limits.", "raw.mount.options", "readonly", "size", "size.state")
+
+
+def state_bytes(root: Device) -> int:
+    """Return the room that a virtual machine has beside its root disk for what is in its memory. Raises ValueError."""
+    return parse_size(root.get("size.state") or STATE_SIZE_DEFAULT)
 
 
 def check_disk(device: Device, *, container: bool, machine: bool = False) -> None:

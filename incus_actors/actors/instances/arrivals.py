@@ -14,7 +14,7 @@ from typing import Final
 
 import msgspec
 
-from incus_actors.actors.host import STORAGE_PATH, Host, pool_spec
+from incus_actors.actors.host import STORAGE_PATH, Host, pool_spec, volume_config
 from incus_actors.actors.instances import disks, live
 from incus_actors.actors.instances.copies import without_volumes
 from incus_actors.actors.instances.departures import TELLS
@@ -298,8 +298,7 @@ class ArrivalsActor(Actor):
         devices = record.expanded_devices if alone else without_volumes(record.expanded_devices)
         disks.check_changed(host, project, {}, devices, of=record.type)
         _, root = root_disk(record.expanded_devices)
-        config = {"size": root["size"]} if root.get("size") else {}
-        return VolumeSpec(pool_spec(pool), name, project, record.type, config), pool.id
+        return VolumeSpec(pool_spec(pool), name, project, record.type, volume_config(root)), pool.id
 
     @asynccontextmanager
     async def _open(self, message: Arrive, volume: VolumeSpec) -> AsyncIterator[AsyncIterator[bytes]]:

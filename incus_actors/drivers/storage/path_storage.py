@@ -13,6 +13,7 @@ import re
 from collections.abc import AsyncGenerator, AsyncIterator, Iterable, Sequence
 from pathlib import Path
 
+from incus_actors.domain.disk_devices import state_bytes
 from incus_actors.drivers import commands
 from incus_actors.drivers.base import DriverError, Progress
 from incus_actors.drivers.child import run_helper
@@ -44,9 +45,11 @@ class PathStorage(PathTrees):
     def room(self, volume: VolumeSpec) -> int:
         """Return what the tree of a volume may hold that is made of something else, 0: as much as there is.
 
-        A copy of one that is full needs a little more than that for its metadata; beside the disk of a virtual machine there are small files.
+        A full one's copy needs a little more for its metadata; beside the disk of a virtual machine there are small files, and maybe its memory.
         """
         size = own_size(volume)
+        if size and volume.kind == "virtual-machine":
+            size += state_bytes(volume.config)
         return size and size + size // 32 + (_BESIDE_DISK if volume.is_disk else _METADATA)
 
     # --- volumes --------------------------------------------------------------------------------------------
@@ -171,6 +174,7 @@ class PathStorage(PathTrees):
         if volume.is_disk:
             disk = tree / DISK_FILE
             enlarge(volume, disk, max(own_size(volume), 0 if strict else disk.stat().st_size))
+            await self.limit(volume.pool, tree, 0)  # its `room` would stay when the disk is made larger
         elif size := self.quota(volume):
             await self.limit(volume.pool, tree, size)
             found = await self.measured(volume.pool, tree) if strict else None

@@ -173,6 +173,19 @@ async def test_sizes_are_kept_and_usage_is_told(driver, pool):
     await driver.delete_volume(volume)
 
 
+async def test_a_machine_that_has_come_in_has_room_for_its_memory_and_can_grow(driver, pool):
+    config = {"size": "1MiB", "size.state": "80MiB"}
+    source, copy = (VolumeSpec(pool, name, kind="virtual-machine", config=config) for name in ("v1", "v2"))
+    with (await driver.create_volume(source) / "qemu.state").open("wb") as memory:
+        memory.write(b"x" * (80 << 20))
+    async with driver.receiver(copy, "tar") as receiver:
+        await receiver.receive("", driver.send(source, "", "tar"))
+        await receiver.keep()
+    assert (await driver.volume_usage(copy)).total_bytes == 0, "a quota would stay when its disk is made larger"
+    for volume in (source, copy):
+        await driver.delete_volume(volume)
+
+
 async def no_more_than_its_size(driver, pool, volume):
     """A copy of a volume with 30 MiB, however it comes, never takes much more than the 4 MiB that it is counted with."""
     small, found = custom(pool, "small", size="4MiB"), []

@@ -1,7 +1,7 @@
 """One tiny machine, emulated, goes from member to member while a client writes to it and reads from it over one connection.
 
 It boots once: each test finds it running, and leaves it so. Whoever dies meanwhile, the connection must hold. CI kills at a few steps of a move;
-INCUS_ACTORS_EVERY_STEP=1 at every one (killed_daemon.py says what a step is), and libvirtd and the virtual socket, too: a quarter of an hour.
+INCUS_ACTORS_EVERY_STEP=1 at every one (killed_daemon.py says what a step is), and libvirtd and the virtual socket, too: half an hour.
 """
 
 from __future__ import annotations
@@ -152,7 +152,7 @@ def _move_and_kill(world: World, whose: int, step: int | str, what: str) -> None
     moving = threading.Thread(target=lambda: world.incus.run(*command, timeout=BOOT_S))
     with mortals.armed(member, 0):
         moving.start()
-        wait_for(lambda: step in mortals.steps(member) or not moving.is_alive(), "the step", every_s=0.002)
+        wait_for(lambda: len(mortals.steps(member)) >= int(step) or not moving.is_alive(), "the step", every_s=0.002)
         _kill_beside(member, what)
         moving.join()
 
@@ -183,11 +183,9 @@ def test_whoever_dies_at_any_step(world: World, whose: int, what: str) -> None:
         world.incus("move", "v1", "--target", places[1].name, timeout=BOOT_S)
         world.settled()
     for number, step in enumerate(world.mortals.steps(places[whose]), 1):
-        # Of the files that are written for a start and removed after an end, those that tell of a move; the others know only of QEMU
-        tells = not step.startswith(("file", "program", "helper")) or step.endswith(("leaving", "arriving"))
-        if tells if what == "daemon" else step.startswith("qemu"):
+        if what == "daemon" or not step.startswith("file"):  # the others are killed from outside: files follow too fast
             print(f"{what} at step {number}, {step}", flush=True)
-            _move_and_kill(world, whose, number if what == "daemon" else step, what)
+            _move_and_kill(world, whose, number, what)
             world.settled()
 
 

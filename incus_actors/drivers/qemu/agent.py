@@ -12,6 +12,7 @@ import contextlib
 import json
 import socket
 import ssl
+from asyncio.sslproto import SSLProtocol
 from collections import deque
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Final
@@ -22,7 +23,7 @@ from aiohttp.client_proto import ResponseHandler
 from incus_actors.drivers.base import DriverError
 from incus_actors.drivers.qemu.domain import AGENT_PORT
 from incus_actors.errors import BadRequestError
-from incus_actors.short_socket import ShortSocket
+from incus_actors.short_socket import READ_BYTES, ShortSocket
 from incus_actors.tasks import spawn
 
 if TYPE_CHECKING:
@@ -32,6 +33,7 @@ if TYPE_CHECKING:
 
 SPARES: Final = 5  #: a command with separate streams: one request, four websockets
 IDLE_S: Final = 120.0  #: after that they are closed
+REFILL_S: Final = 0.05  #: after a command its client has the processors first: handshakes cost more than all of it
 CONNECT_S: Final = 15.0  #: a busy machine takes seconds for a handshake; one without an agent refuses at once
 ANSWER_S: Final = 15.0
 ANSWER_BYTES_MAX: Final = 4 << 20
@@ -39,6 +41,12 @@ ANSWER_VALUES_MAX: Final = 50_000  #: nobody else is answered while they are rea
 MISSING: Final = "VM agent isn't currently running"
 
 Address = Path | int  #: the socket of vsock_helper.py, or the number of a machine's kernel-made device
+
+
+class _SmallTls(SSLProtocol):
+    """TLS with a buffer of what is read at once. asyncio's has 256 KiB, and is freed only by the collector of cycles."""
+
+    max_size = READ_BYTES
 
 
 class AgentConnector(aiohttp.BaseConnector):
@@ -51,19 +59,21 @@ class AgentConnector(aiohttp.BaseConnector):
         self._spares: deque[ResponseHandler] = deque()
         self._making = 0
 
-    async def dial(self) -> tuple[asyncio.Transport, ResponseHandler]:
+    async def dial(self) -> ResponseHandler:
         """Return a new connection. Raises OSError (ssl.SSLError is one), TimeoutError."""
         async with asyncio.timeout(CONNECT_S):
             loop = asyncio.get_running_loop()
             link = await connected(self._address)
-            try:
-                made = await loop.create_connection(
-                    lambda: ResponseHandler(loop), sock=link, ssl=self._context, server_hostname="agent"
-                )
-            except BaseException:
-                link.close()
-                raise
-        return made
+            handler, shaken = ResponseHandler(loop), loop.create_future()
+            tls = _SmallTls(loop, handler, self._context, shaken, server_hostname="agent")
+            with contextlib.ExitStack() as undo:
+                undo.callback(shaken.cancel)
+                undo.callback(link.close)
+                transport, _ = await loop.create_connection(lambda: tls, sock=link)
+                undo.callback(transport.abort)
+                await shaken
+                undo.pop_all()
+        return handler
 
     async def _create_connection(
         self, req: ClientRequest, traces: list[Trace], timeout: ClientTimeout
@@ -73,7 +83,7 @@ class AgentConnector(aiohttp.BaseConnector):
             if spare.is_connected():
                 return spare
         try:
-            return (await self.dial())[1]
+            return await self.dial()
         except (OSError, TimeoutError) as error:
             raise aiohttp.ClientConnectionError(str(error) or "no answer") from error
 
@@ -86,7 +96,7 @@ class AgentConnector(aiohttp.BaseConnector):
     async def _one_more(self) -> None:
         try:
             with contextlib.suppress(OSError, TimeoutError):  # who needs one hears why there is none
-                self._spares.append((await self.dial())[1])
+                self._spares.append(await self.dial())
         finally:
             self._making -= 1
 
@@ -125,6 +135,7 @@ class Agent:
         self._connector: AgentConnector | None = None
         self._session: aiohttp.ClientSession | None = None
         self._idle: asyncio.TimerHandle | None = None
+        self._refill: asyncio.TimerHandle | None = None
 
     def _opened(self) -> tuple[AgentConnector, aiohttp.ClientSession]:
         if self._connector is None or self._session is None:
@@ -139,6 +150,13 @@ class Agent:
     def prepare(self) -> None:
         """Have connections ready for the next command."""
         self._opened()[0].prepare()
+
+    def refill(self) -> None:
+        """The same in a moment: a command has just ended."""
+        if self._refill is not None:
+            self._refill.cancel()
+        if self._connector is not None:  # else the machine has stopped
+            self._refill = asyncio.get_running_loop().call_later(REFILL_S, self.prepare)
 
     async def ask(
         self, method: str, path: str, body: dict[str, Any] | None = None, *, within_s: float | None = ANSWER_S
@@ -196,8 +214,8 @@ class Agent:
 
     async def close(self) -> None:
         """End all connections."""
-        if self._idle is not None:
-            self._idle.cancel()
+        for timer in filter(None, (self._idle, self._refill)):
+            timer.cancel()
         if self._connector is not None:
             self._connector.let_go()
         if self._session is not None:

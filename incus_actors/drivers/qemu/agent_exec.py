@@ -102,7 +102,8 @@ class AgentExecSession:
         code = 128 + signals.SIGKILL
         try:
             await asyncio.wait(shown)
-            await asyncio.gather(*(link.close() for link in self._sockets.values()))
+            if self.interactive:
+                await asyncio.gather(*(link.close() for link in self._sockets.values()))
             ended = await self._agent.ask("GET", f"{self._url}/wait", within_s=_NEVER)
             code = int(ended["metadata"]["return"]) & 0xFF
         except (ApiError, KeyError, TypeError, ValueError):
@@ -142,7 +143,7 @@ class AgentExecSession:
         await asyncio.gather(*(link.close() for link in self._sockets.values()), return_exceptions=True)
         if not self._exit.done():
             self._exit.set_result(128 + signals.SIGKILL)
-        self._agent.prepare()
+        self._agent.refill()
 
 
 def _body(request: ExecRequest) -> dict[str, Any]:

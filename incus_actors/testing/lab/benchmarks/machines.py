@@ -26,12 +26,14 @@ from incus_actors.testing.lab.machines import (
     has_kvm,
     helpers_of,
     join_members,
+    qemu_of,
     serve_command,
 )
 from incus_actors.testing.lab.processes import LabMember
 
 BOOT_S = 200.0
 PING_S = 0.005
+REST_S = 0.5  #: after a command: connections for the next one are made
 _ECHO = struct.pack("!BBHHH", 8, 0, 0xF7FF, 0, 0)  #: always the same one, with its checksum
 
 
@@ -63,7 +65,7 @@ class MachinesBench:
                 )
                 sizes.append(self._own_mib(one))
             self.add("10 more stopped machines", "MiB", [sizes[-1] - sizes[0]])
-            self._starts(one, 5.0 if self._kvm else 8.0, sizes[-1])
+            self._starts(one, 5.0 if self._kvm else 8.0)
             self._moves(one, address)
         finally:
             cluster.destroy()
@@ -75,11 +77,11 @@ class MachinesBench:
         self.rows.append(row)
         self.say(f"{row.what}: p50 {row.p50:.2f} {unit}, p99 {row.p99:.2f} (n={row.samples})")
 
-    def _own_mib(self, member: LabMember) -> float:
+    def _own_mib(self, member: LabMember, kind: str = "Pss") -> float:
         """Return the memory of the daemon and of what it runs of ours beside machines; what they share counts once."""
         pids = (daemon_pid(member), *helpers_of(member, "vsock_helper"))
         texts = (Path(f"/proc/{pid}/smaps_rollup").read_text() for pid in pids)
-        return sum(int(text.partition("\nPss:")[2].split()[0]) for text in texts) / 1024
+        return sum(int(text.partition(f"\n{kind}:")[2].split()[0]) for text in texts) / 1024
 
     def _start(self, member: LabMember, name: str) -> float:
         """Return the seconds until a machine's agent answers."""
@@ -89,22 +91,36 @@ class MachinesBench:
         wait_for(lambda: member.client.get(state)["processes"] > 0, "its agent", timeout_s=BOOT_S, every_s=0.1)
         return time.monotonic() - began
 
-    def _starts(self, member: LabMember, goal_s: float, before_mib: float) -> None:
+    def _starts(self, member: LabMember, goal_s: float) -> None:
+        before_mib, written_mib = self._own_mib(member), self._own_mib(member, "Pss_Anon")
         self.add("first start until the agent answers", "s", [self._start(member, "v0")])
-        self.add("incus exec true", "ms", [self._exec_ms(member, "v0") for _ in range(33)][3:], 60)
+        self._commands(member, "v0")
         first_mib, times = self._own_mib(member), []
         self.add("the first running machine, with the libraries", "MiB", [first_mib - before_mib], 15)
+        self.add("  of that not files that the kernel caches", "MiB", [self._own_mib(member, "Pss_Anon") - written_mib])
         for number in range(self.rounds):
             times.append(self._start(member, "v1"))
             if not number:
-                self._exec_ms(member, "v1")
+                client(member, "exec", "v1", "--", "true")
+                time.sleep(REST_S)
                 self.add("another running machine", "MiB", [self._own_mib(member) - first_mib], 15)
             client(member, "stop", "-f", "v1")
         self.add("start until the agent answers", "s", times, goal_s)
 
-    def _exec_ms(self, member: LabMember, name: str) -> float:
-        time.sleep(0.3)  # connections for the next command are made after each one
-        return client(member, "exec", name, "--", "true") * 1e3
+    def _commands(self, member: LabMember, name: str) -> None:
+        """Measure a command that does nothing, and who works meanwhile."""
+        workers = {"QEMU": qemu_of(member, name), "the daemon": daemon_pid(member)}
+        took, worked = [], {who: list[float]() for who in workers}
+        for _ in range(33):
+            before = {who: _worked_ms(pid) for who, pid in workers.items()}
+            took.append(client(member, "exec", name, "--", "true") * 1e3)
+            for who, pid in workers.items():
+                worked[who].append(_worked_ms(pid) - before[who])
+            time.sleep(REST_S)
+        self.add("incus exec true", "ms", took[3:], 60)
+        for who, values in worked.items():
+            self.add(f"  processor time of {who} meanwhile", "ms", values[3:])
+        self.add("  incus --version: the client alone", "ms", [client(member, "--version") * 1e3 for _ in range(30)])
 
     def _moves(self, member: LabMember, address: str) -> None:
         client(member, "exec", "v0", "--", "sh", "-c", serve_command(address))
@@ -126,6 +142,11 @@ class MachinesBench:
         self.add("live migration: it answers no ping", "s", stops, 0.5)
         self.add("live migration: a TCP client waits", "s", waits)
         self.add("live migration: the whole command", "s", whole)
+
+
+def _worked_ms(pid: int) -> float:
+    """Return the processor time of all threads that a process has had; /proc counts it in steps of 10 ms."""
+    return time.clock_gettime(~pid << 3 | 2) * 1e3  # as clock_getcpuclockid(3) names that clock
 
 
 def silence_s(address: str, done: Callable[[], bool]) -> float:

@@ -1,6 +1,6 @@
 """The files of a running virtual machine, through its agent.
 
-Owns one SFTP session with the agent: passed on as it is to `incus file`, or used for one file by the files API. Made by
+Owns one SFTP session with the agent: passed on to `incus file`, or used for one file by the files API. Made by
 drivers/qemu/driver.py. Paths mean something only inside the machine.
 """
 
@@ -20,7 +20,7 @@ from incus_actors.drivers.base import DriverError
 from incus_actors.drivers.child import Field
 from incus_actors.drivers.file_access import CHUNK_BYTES, Command, FileHelper
 from incus_actors.errors import NotFoundError
-from incus_actors.tasks import spawn
+from incus_actors.tasks import let_others, spawn
 
 if TYPE_CHECKING:
     from incus_actors.drivers.qemu.agent import Agent
@@ -42,6 +42,13 @@ _READ, _WRITE, _APPEND, _CREATE, _TRUNCATE = 1, 2, 4, 8, 16
     104,
     105,
 )
+_STAT, _RENAME, _REALPATH = 17, 18, 16
+#: Requests → which of their first texts are paths; the target of a link stays as it is
+_PATHS: Final[dict[int, tuple[bool, ...]]] = {
+    **dict.fromkeys((_OPEN, _LSTAT, _SETSTAT, _OPENDIR, _REMOVE, _MKDIR, _RMDIR, _REALPATH, _STAT, _READLINK), (True,)),
+    _RENAME: (True, True),
+    _SYMLINK: (False, True),
+}
 _OK, _EOF, _MISSING = 0, 1, 2
 _KINDS = {stat.S_IFDIR: "directory", stat.S_IFLNK: "symlink"}
 
@@ -148,13 +155,11 @@ class AgentFiles(FileHelper):
 
     async def begin(self) -> None:
         """Start what is asked for; once. The answers come by `ask`."""
-        if self._command == "sftp":
-            self._answers.put_nowait({})
-            return
         ours, theirs = socket.socketpair()
         self.reader, self.writer = await asyncio.open_connection(sock=ours)
         bytes_in, bytes_out = await asyncio.open_connection(sock=theirs)
-        self._work = spawn(self._done(bytes_in, bytes_out), name=f"file {self._command} in a machine")
+        work = self._session if self._command == "sftp" else self._done
+        self._work = spawn(work(bytes_in, bytes_out), name=f"file {self._command} in a machine")
 
     async def ask(self) -> dict[str, str]:
         """Return the next answer. Raises NotFoundError, DriverError."""
@@ -192,6 +197,15 @@ class AgentFiles(FileHelper):
         if self._work is not None:
             self._work.cancel()
         self.kill()
+
+    async def _session(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+        self._answers.put_nowait({})
+        asking = spawn(_requests(reader, self._agent[1]), name="sftp requests")
+        try:
+            await _poured(self._agent[0], writer)
+        finally:
+            asking.cancel()
+            writer.close()
 
     # --- one file ---
 
@@ -286,6 +300,28 @@ async def _poured(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) ->
         while data := await reader.read(CHUNK_BYTES):
             writer.write(data)
             await writer.drain()
+
+
+async def _requests(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+    """Pass a client's requests on, until it has left or says what is none."""
+    with contextlib.suppress(OSError, RuntimeError, asyncio.IncompleteReadError), contextlib.closing(writer):
+        while 0 < (size := int.from_bytes(await reader.readexactly(4), "big")) <= _MESSAGE_MAX:
+            writer.write(_text(from_root(await reader.readexactly(size))))
+            await writer.drain()
+            await let_others()
+
+
+def from_root(request: bytes) -> bytes:
+    """Return a request whose paths begin at "/", as in a container. The agent would begin in its own directory, and `incus file delete v1/root/x`
+    sends "root/x"."""
+    parts, at = [request[:5]], 5
+    for is_path in _PATHS.get(request[0], ()):
+        end = at + 4 + int.from_bytes(request[at : at + 4], "big")
+        if end > len(request):
+            return request  # the agent says what is wrong with it
+        text, at = request[at + 4 : end], end
+        parts.append(_text(b"/" + text if is_path and not text.startswith(b"/") else text))
+    return b"".join((*parts, request[at:]))
 
 
 class MachineFiles:

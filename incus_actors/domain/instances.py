@@ -44,6 +44,8 @@ DEVICES_MAX: Final = 1000
 ADDRESSES_MAX: Final = 2000
 SUPPORTED_TYPES: Final = PLUGGABLE | {"none"}  #: the others are known, but no driver can give them
 OF_MACHINES: Final = frozenset({"disk", "nic", "none", "proxy", "tpm"})
+#: Types of devices and nics that Incus, too, has for the other type of instance only.
+_NEVER_OF: Final = {"container": ("pci",), "virtual-machine": ("ipvlan", "unix-block", "unix-char", "unix-hotplug")}
 INSTANCE_TYPES: Final = {0: "container", 1: "virtual-machine"}
 
 
@@ -173,6 +175,8 @@ def _check_name_and_type(name: str, device: Mapping[str, str], instance_type: st
         raise BadRequestError(f'Failed loading device "{name}": Missing device type in config')
     if kind not in DEVICE_TYPES:
         raise BadRequestError(f'Failed loading device "{name}": Unsupported device type')
+    if (device.get("nictype") if kind == "nic" else kind) in _NEVER_OF.get(instance_type, ()):
+        raise BadRequestError("Unsupported device type")
     if kind not in (OF_MACHINES if instance_type == "virtual-machine" else SUPPORTED_TYPES):
         raise BadRequestError(f'Unsupported device type "{kind}"')
     if instance_type == "virtual-machine" and kind == "proxy" and not is_nat(device):
@@ -181,8 +185,9 @@ def _check_name_and_type(name: str, device: Mapping[str, str], instance_type: st
 
 def _check_options(device: Mapping[str, str]) -> None:
     if device["type"] in ("none", "tpm"):
+        known = ("type", "path", "pathrm") if device["type"] == "tpm" else ("type",)  # places in containers
         for option in sorted(device):
-            if option != "type" and not option.startswith("user."):
+            if option not in known and not option.startswith("user."):
                 raise BadRequestError(f'Invalid device option "{option}"')
     elif device["type"] == "proxy":
         check_proxy(device)

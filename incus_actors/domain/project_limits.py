@@ -11,6 +11,8 @@ from typing import Final
 
 from msgspec import Struct
 
+from incus_actors.domain.disk_devices import state_bytes
+from incus_actors.domain.instances import root_disk
 from incus_actors.domain.leases.leases import AUTO, COPIES, COPY, MODE
 from incus_actors.domain.project_rules import VOLUME, Subject, disk_of
 from incus_actors.errors import MemberError
@@ -162,6 +164,8 @@ def _amount(project: str, key: str, subject: Subject) -> int:
         return 0
     try:
         amount = _parsed(key, (size if of_disks else subject.config.get(key)) or "0")
+        if amount > 0 and of_disks and subject.type == "virtual-machine":
+            amount += state_bytes(root_disk(subject.devices)[1])
     except ValueError:
         raise MemberError(f'Failed parsing "{key}" for instance "{subject.name}" in project "{project}"') from None
     if amount > 0:

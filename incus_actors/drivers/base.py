@@ -193,6 +193,7 @@ class RunState(Struct, frozen=True):
     cpu_ns: int = 0
     cpu_allocated_ns: int = 0
     network: Mapping[str, NetworkInterface] | None = None
+    os_info: Mapping[str, str] | None = None  #: what the agent of a virtual machine says of its system
 
 
 STOPPED = RunState(RunStatus.STOPPED)

@@ -65,7 +65,7 @@ class DiskCounters(Struct, frozen=True):
 
 
 class FileSystem(Struct, frozen=True):
-    """What the root disk is on. Bytes; `available` for those who aren't root."""
+    """What a directory is on. Bytes; `available` for those who aren't root."""
 
     device: str
     kind: str
@@ -75,7 +75,8 @@ class FileSystem(Struct, frozen=True):
 
 
 class Measured(Struct, frozen=True):
-    """`cpu_seconds`: (processor, mode) → seconds; `memory`: names of MEMORY → bytes; `disks` by device."""
+    """`cpu_seconds`: (processor, mode) → seconds; `memory`: names of MEMORY → bytes; `disks` by device; `file_systems` by where
+    they are mounted."""
 
     processes: int = 0
     processors: int = 0
@@ -84,7 +85,7 @@ class Measured(Struct, frozen=True):
     memory: Mapping[str, int] = field(default_factory=dict)
     disks: Mapping[str, DiskCounters] = field(default_factory=dict)
     network: Mapping[str, NetworkInterface] = field(default_factory=dict)
-    root: FileSystem | None = None
+    file_systems: Mapping[str, FileSystem] = field(default_factory=dict)
 
 
 def of_state(state: RunState, processors: int, root: FileSystem | None) -> Measured:
@@ -97,7 +98,7 @@ def of_state(state: RunState, processors: int, root: FileSystem | None) -> Measu
         cpu_seconds={("0", "user"): max(0, state.cpu_ns) / 1e9},
         memory={**dict.fromkeys(MEMORY, 0), "RSS": used, "MemTotal": total, "MemFree": left, "MemAvailable": left},
         network=state.network or {},
-        root=root,
+        file_systems={} if root is None else {"/": root},
     )
 
 
@@ -111,7 +112,7 @@ def of_group(layout: CgroupLayout, group: str, state: RunState, processors: int,
         memory=_memory(layout, group, state),
         disks=_disks(layout, group),
         network=state.network or {},
-        root=root,
+        file_systems={} if root is None else {"/": root},
     )
 
 

@@ -219,4 +219,12 @@ API_EXTENSIONS: Final[tuple[str, ...]] = (
     "custom_volume_iso",
     "virtual-machines",
     "console_vga_type",
+    "vm_boot_priority",
+    "migration_stateful",
+    "qemu_metrics",
+    "cpu_hotplug",
+    "security_csm",
+    "instances_state_os_info",
+    "instance_console_screenshot",
+    "instance_smbios11",
 )

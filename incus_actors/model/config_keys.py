@@ -201,6 +201,8 @@ def validate_instance_config(
         if key.startswith("limits.") and len(config[key]) > _LIMIT_CHARACTERS_MAX:
             raise ConfigError(f"The value of {key} is longer than {_LIMIT_CHARACTERS_MAX} characters")
         if key.startswith("limits.kernel."):
+            if not profile and instance_type == "virtual-machine":
+                raise ConfigError(f"{key} isn't supported for VMs")
             continue
         spec = find("instance", key)
         if spec is None or _is_mistyped(key, spec) or (not profile and spec.only not in {"", instance_type}):

@@ -169,6 +169,16 @@ def test_what_instances_are_given_together(key, limit, subjects, text):
     return None
 
 
+@pytest.mark.parametrize(("state", "total"), [({}, "564.0MiB"), ({"size.state": "600MiB"}, "664.0MiB")])
+def test_a_machine_counts_with_the_room_for_its_memory(state, total):
+    """As a real Incus 6.0.4 adds it up."""
+    root = {"type": "disk", "path": "/", "pool": "def", "size": "64MiB", **state}
+    with pytest.raises(MemberError, match=f'current total is "{total}"'):
+        limits.check_new_limits(
+            "p", {}, {"limits.disk": "1MiB"}, [Subject("v1", "virtual-machine", {}, {"root": root})]
+        )
+
+
 @pytest.mark.parametrize(
     ("key", "limit", "text"),
     [

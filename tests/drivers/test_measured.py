@@ -65,11 +65,10 @@ async def test_a_running_instance(tmp_path: Path, version: int) -> None:
         "HugepagesFree": 2 << 20,
     }
     assert {name: found.memory[name] for name in expected} == expected
-    assert found.root is not None
-    assert 0 < found.root.available <= found.root.size
+    assert 0 < found.file_systems["/"].available <= found.file_systems["/"].size
 
 
 async def test_where_nothing_is_counted(tmp_path: Path) -> None:
     found = measured.of_group(CgroupLayout(), "x", STATE, 8, await measured.file_system(tmp_path / "gone"))
-    assert (found.processors, found.cpu_seconds, found.disks, found.root) == (8, {}, {}, None)
+    assert (found.processors, found.cpu_seconds, found.disks, found.file_systems) == (8, {}, {}, {})
     assert found.memory["MemFree"] == 600

@@ -19,6 +19,7 @@ from incus_actors.domain.networks.nics import check_names
 from incus_actors.domain.project_rules import disk_root
 from incus_actors.drivers.base import DriverError
 from incus_actors.drivers.lxc.disks import is_there
+from incus_actors.drivers.storage.sizes import disk_usage
 from incus_actors.drivers.storage.specs import PoolSpec, VolumeSpec
 from incus_actors.errors import ApiError, BadRequestError, MemberError, NotFoundError
 from incus_actors.state.queries import instances as instance_queries
@@ -68,7 +69,8 @@ async def counted(host: Host, record: InstanceRecord) -> dict[str, Usage]:
         with contextlib.suppress(ApiError):
             root = is_root_disk(device)
             volume = host.volume_of(record) if root else spec_of(host, _row(host, record.project, device))
-            usage = await host.storage[volume.pool.driver].counted(volume)
+            driver = host.storage[volume.pool.driver]
+            usage = await (disk_usage(driver.disk_path(volume)) if volume.is_disk else driver.counted(volume))
             if usage is not None:
                 found[name] = usage
     return found
@@ -82,13 +84,13 @@ def check(host: Host, project: str, name: str, device: Mapping[str, str], *, of:
     try:
         if is_volume(device):
             row = _row(host, project, device)
+            kind = "ISO" if row.content == "iso" else row.content
             if of == "virtual-machine":
-                if (row.content == "filesystem") != bool(device.get("path")):
-                    needs = "require a path to be defined" if row.content == "filesystem" else "cannot have a path"
-                    raise BadRequestError(f"Custom {row.content} volumes {needs}")
+                if (kind == "filesystem") != bool(device.get("path")):
+                    needs = "require a path to be defined" if kind == "filesystem" else "cannot have a path defined"
+                    raise BadRequestError(f"Custom {kind} volumes {needs}")
                 return
-            if row.content != "filesystem":
-                kind = "ISO" if row.content == "iso" else "block"
+            if kind != "filesystem":
                 raise BadRequestError(f"Custom {kind} volumes cannot be used on containers")
             if not device.get("path"):
                 raise BadRequestError("Custom filesystem volumes require a path to be defined")

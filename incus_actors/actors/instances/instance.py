@@ -369,16 +369,17 @@ class InstanceActor(Actor):
     async def _freeze(self, message: Freeze) -> None:
         record = self._ready()
         status = self._host.status(record)
+        noun = "container" if record.type == "container" else "instance"
         if status is RunStatus.STOPPED:
-            raise BadRequestError(f"The {'instance' if message.frozen else 'container'} isn't running")
+            raise BadRequestError(f"The {'instance' if message.frozen else noun} isn't running")
         spec = self._host.spec(record)
         if message.frozen:
             if status is RunStatus.FROZEN:
-                raise BadRequestError("The container is already frozen")
+                raise BadRequestError(f"The {noun} is already frozen")
             await self._host.driver.freeze(spec)
         else:
             if status is RunStatus.RUNNING:
-                raise BadRequestError("The container is already running")
+                raise BadRequestError(f"The {noun} is already running")
             await self._host.driver.unfreeze(spec)
         self._tell_all("instance-paused" if message.frozen else "instance-resumed", record, message.caller)
 

@@ -6,19 +6,30 @@ Owns the rules, for whatever door a request comes through; used by InstanceActor
 from __future__ import annotations
 
 from incus_actors.actors.host import Host
+from incus_actors.domain.disk_devices import state_bytes
 from incus_actors.domain.instance_config import is_true
+from incus_actors.domain.instances import root_disk
+from incus_actors.drivers import processes
 from incus_actors.drivers.base import KeepsMemory
+from incus_actors.drivers.qemu.domain import memory_mib
 from incus_actors.errors import BadRequestError
 from incus_actors.state.queries.instances import InstanceRecord
 
 
 def check_stateful(host: Host, record: InstanceRecord, action: str) -> None:
-    """Raise BadRequestError unless an instance can be stopped, or started, with its memory."""
+    """Raise BadRequestError unless an instance can do this with its memory: "stop", "start" or, a virtual machine, "snapshot"."""
     if not is_true(record.expanded_config.get("migration.stateful")):
+        if record.type == "virtual-machine":
+            raise BadRequestError(f"Stateful {action} requires migration.stateful to be set to true")
         what = "the instance to have" if action == "stop" else "that the instance"
         raise BadRequestError(f"Stateful {action} requires {what} migration.stateful be set to true")
     if not isinstance(host.driver.of(record.type), KeepsMemory):
         raise BadRequestError(f"Stateful {action} is not supported for containers")
+    needed = memory_mib(record.expanded_config, processes.memory_total_bytes()) << 20
+    if action != "start" and needed > state_bytes(root_disk(record.expanded_devices)[1]):
+        raise BadRequestError(
+            "Stateful stop and snapshots require that the instance limits.memory is less than size.state on the root disk device"
+        )
 
 
 def has_memory(host: Host, record: InstanceRecord, stateful: bool) -> bool:

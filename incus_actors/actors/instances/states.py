@@ -171,6 +171,7 @@ def shown_state(state: RunState) -> InstanceState:
             swap_usage_peak=max(0, state.swap_peak_bytes),
         ),
         network=None if state.network is None else {n: _interface(i) for n, i in sorted(state.network.items())},
+        os_info=None if state.os_info is None else dict(state.os_info),
         pid=state.init_pid,
         processes=state.processes,
         cpu=InstanceCpu(usage=state.cpu_ns, allocated_time=max(0, state.cpu_allocated_ns)),

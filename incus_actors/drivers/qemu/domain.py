@@ -25,6 +25,7 @@ from incus_actors.drivers.qemu.disks import (
     boot_order,
     directories,
     disks,
+    is_directory,
     kept_open,
     root_kept_open,
     serial,
@@ -139,7 +140,8 @@ def _check_device(name: str, device: Mapping[str, str]) -> None:
             )
     elif kind == "disk":
         bus, cache = device.get("io.bus", ""), device.get("io.cache", "")
-        if bus not in BUSES or cache not in CACHES:
+        is_known = bus in BUSES or (bus == "virtiofs" and is_directory(device))
+        if not is_known or cache not in CACHES:
             raise BadRequestError(f'Device "{name}": {bus or cache} is not supported by this server')
     elif kind not in OF_MACHINES:
         raise BadRequestError(f'Device "{name}": devices of type "{kind}" are not supported for virtual machines yet')

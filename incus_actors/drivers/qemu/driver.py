@@ -37,12 +37,12 @@ from incus_actors.drivers.exits import ExitWatches
 from incus_actors.drivers.file_access import Command, FileHelper
 from incus_actors.drivers.instance_directories import make_directories, remove_directories, rename_directories
 from incus_actors.drivers.lxc import nics
-from incus_actors.drivers.measured import Measured, of_state
+from incus_actors.drivers.measured import Measured
 from incus_actors.drivers.networks.network_helper import NetworkHelper
 from incus_actors.drivers.qemu import companions, drive, hotplug, vsock
 from incus_actors.drivers.qemu.console import Consoles
 from incus_actors.drivers.qemu.display import Display, connect, picture
-from incus_actors.drivers.qemu.domain import Surroundings, definition, processors, validate
+from incus_actors.drivers.qemu.domain import Surroundings, definition, validate
 from incus_actors.drivers.qemu.files import MachineFiles
 from incus_actors.drivers.qemu.holding import FROZEN, saved_memory
 from incus_actors.drivers.qemu.host import MachineHost
@@ -50,7 +50,7 @@ from incus_actors.drivers.qemu.hypervisor import Hypervisor
 from incus_actors.drivers.qemu.live.migrating import Migrating
 from incus_actors.drivers.qemu.logs import LogKeeper
 from incus_actors.drivers.qemu.running import RunningMachine, process_of
-from incus_actors.drivers.qemu.state import state_of
+from incus_actors.drivers.qemu.state import measured_of, state_of
 from incus_actors.drivers.qemu.variables import renew
 from incus_actors.drivers.templates import applied
 from incus_actors.errors import BadRequestError
@@ -152,6 +152,7 @@ class QemuDriver(Migrating, ExitWatches[RunningMachine]):
             running = self._find(spec)
             if running is None:
                 raise DriverError("it ended right after its start")
+            await nics.limit_again(self._helper, spec)
         except BaseException as error:
             companions.end(beside)
             await self._undo(spec)
@@ -281,9 +282,9 @@ class QemuDriver(Migrating, ExitWatches[RunningMachine]):
         return STOPPED if running is None else await state_of(running, self.status(spec))
 
     async def measure(self, spec: InstanceSpec) -> Measured | None:
-        """Return what its state tells; None if it doesn't run."""
-        state = await self.state(spec)
-        return None if state is STOPPED else of_state(state, processors(spec.config, 1 << 10)[0], None)
+        """Return what its agent has counted, else what its process tells; None if it doesn't run."""
+        running = self._find(spec)
+        return None if running is None else await measured_of(running, self.status(spec))
 
     def _up(self, spec: InstanceSpec) -> RunningMachine:
         running = self._find(spec)
@@ -305,6 +306,8 @@ class QemuDriver(Migrating, ExitWatches[RunningMachine]):
 
     async def files(self, spec: InstanceSpec, command: Command, fields: Sequence[tuple[str, str]] = ()) -> FileHelper:
         """Return what does `command` at the files of a running machine. Raises BadRequestError, DriverError."""
+        if command == "sftp" and self._find(spec) is None:
+            raise BadRequestError("Failed getting instance SFTP connection: Instance is not running")
         return await self._files.begin(spec.instance_dir, self._inside(spec).agent, command, fields)
 
     def guest_directory(self, spec: InstanceSpec) -> Path | None:
@@ -350,6 +353,8 @@ class QemuDriver(Migrating, ExitWatches[RunningMachine]):
             await self._hypervisor.found()
             for running in filter(None, map(self._find, specs)):
                 await self._go_on(running)
+            for running in filter(None, map(self._find, specs)):  # the last daemon may have died within a start
+                await nics.limit_again(self._helper, running.spec)
         except DriverError as error:
             log.error("virtual machines run, but %s", error)
 

@@ -6,8 +6,8 @@ the machine knows. Called by drivers/qemu/driver.py. An agent's words are a stra
 
 from __future__ import annotations
 
-import asyncio
 import contextlib
+import math
 from collections.abc import Mapping
 from pathlib import Path
 from typing import Any, Final, Literal
@@ -16,30 +16,39 @@ from incus_actors.drivers import processes
 from incus_actors.drivers.base import NetworkAddress, NetworkInterface, RunState, RunStatus
 from incus_actors.drivers.limits import parse_memory_bytes
 from incus_actors.drivers.lxc import nics
-from incus_actors.drivers.qemu.domain import MEMORY_DEFAULT
+from incus_actors.drivers.measured import MEMORY, DiskCounters, FileSystem, Measured, of_state
+from incus_actors.drivers.qemu.domain import MEMORY_DEFAULT, processors
 from incus_actors.drivers.qemu.running import RunningMachine
 from incus_actors.errors import ApiError
 from incus_actors.model.config_values import is_true
 
 AGENT_S: Final = 0.5  #: lists don't wait for a machine that is busy, or lies
-INTERFACES_MAX, ADDRESSES_MAX, TEXT_MAX = 64, 64, 64
+METRICS_S: Final = 2.0
+INTERFACES_MAX, ADDRESSES_MAX, TEXT_MAX, ROWS_MAX, PATH_MAX = 64, 64, 64, 64, 256
+_OS_INFO = ("os", "os_version", "kernel_version", "hostname", "fqdn")
+_MODES = ("user", "nice", "system", "idle", "iowait", "irq", "softirq", "steal")
+#: What an agent's metrics call the counters of an interface, in the order of _COUNTERS_ALL
+_TRAFFIC = [f"network_{way}_{what}" for what in ("bytes", "packets", "errs", "drop") for way in ("receive", "transmit")]
 _COUNTERS = ("bytes_received", "bytes_sent", "packets_received", "packets_sent", "errors_received", "errors_sent")
 _COUNTERS_ALL = (*_COUNTERS, "packets_dropped_inbound", "packets_dropped_outbound")
 
 
 async def state_of(running: RunningMachine, status: RunStatus) -> RunState:
     """Return everything that can be known now."""
-    stat = processes.stat_of(running.process.pid)
-    told: dict[str, Any] = {}
+    return _state(running, status, await _told(running, status, "/1.0/state", AGENT_S))
+
+
+async def _told(running: RunningMachine, status: RunStatus, path: str, within_s: float) -> dict[str, Any]:
+    """Return what the agent answers; nothing if it doesn't in time, or is not to be asked."""
     if status is RunStatus.RUNNING and is_true(running.spec.config.get("security.agent.metrics") or "true"):
-        with contextlib.suppress(ApiError, TimeoutError):
-            async with asyncio.timeout(AGENT_S):
-                answer = await running.agent.ask("GET", "/1.0/state")
-                told = answer if isinstance(answer, dict) else {}
-    own = _interfaces(running)
-    inside = told.get("network")
-    memory = told.get("memory")
-    memory = memory if isinstance(memory, dict) else {}
+        with contextlib.suppress(ApiError):
+            return _object(await running.agent.ask("GET", path, within_s=within_s))
+    return {}
+
+
+def _state(running: RunningMachine, status: RunStatus, told: Mapping[str, Any]) -> RunState:
+    stat, own = processes.stat_of(running.process.pid), _interfaces(running)
+    inside, memory, system = told.get("network"), _object(told.get("memory")), _object(told.get("os_info"))
     size = parse_memory_bytes(
         running.spec.config.get("limits.memory") or MEMORY_DEFAULT, processes.memory_total_bytes()
     )
@@ -52,15 +61,72 @@ async def state_of(running: RunningMachine, status: RunStatus) -> RunState:
         memory_total_bytes=_number(memory.get("total")) or size,
         cpu_ns=stat.cpu_ns if stat is not None else 0,
         network=_merged(own, inside) if isinstance(inside, dict) else own,
+        os_info={key: _text(system.get(key)) for key in _OS_INFO} if system else None,
     )
+
+
+async def measured_of(running: RunningMachine, status: RunStatus) -> Measured:
+    """Return what the machine has counted itself; without an agent what the host sees of it."""
+    count = processors(running.spec.config, 1 << 10)[0]
+    told = await _told(running, status, "/1.0/metrics", METRICS_S)
+    if not told:
+        return of_state(_state(running, status, {}), count, None)
+    memory = {key.replace("_", ""): value for key, value in list(_object(told.get("memory")).items())[:ROWS_MAX]}
+    return Measured(
+        processes=_count(told.get("procs_total")),
+        processors=count,
+        oom_kills=_count(memory.get("memoryoomkills")),
+        cpu_seconds={
+            (name.removeprefix("cpu"), mode): _seconds(row.get(f"cpu_seconds_{mode}"))
+            for name, row in _rows(told.get("cpu_seconds_total"), "cpu", count).items()
+            for mode in _MODES
+        },
+        memory={name: _count(memory.get(f"memory{name.lower().replace('_', '')}bytes")) for name in MEMORY},
+        disks={name: _disk(row) for name, row in _rows(told.get("disk"), "device").items()},
+        network={name: _traffic(name, row) for name, row in _rows(told.get("network"), "device").items()},
+        file_systems={name: _file_system(row) for name, row in _rows(told.get("filesystem"), "mountpoint").items()},
+    )
+
+
+def _rows(told: object, key: str, most: int = ROWS_MAX) -> dict[str, dict[str, Any]]:
+    """Return the first objects of a list by what they have as `key`."""
+    rows = map(_object, told[:most] if isinstance(told, list) else ())
+    return {name: row for row in rows if (name := _text(row.get(key), PATH_MAX))}
+
+
+def _disk(row: Mapping[str, Any]) -> DiskCounters:
+    names = ("read_bytes", "reads_completed", "written_bytes", "writes_completed")
+    return DiskCounters(*(_count(row.get(f"disk_{name}")) for name in names))
+
+
+def _traffic(name: str, row: Mapping[str, Any]) -> NetworkInterface:
+    counters = {ours: _count(row.get(theirs)) for ours, theirs in zip(_COUNTERS_ALL, _TRAFFIC, strict=True)}
+    return NetworkInterface(name=name, addresses=(), counters=counters)
+
+
+def _file_system(row: Mapping[str, Any]) -> FileSystem:
+    sizes = (_count(row.get(f"filesystem_{name}_bytes")) for name in ("size", "free", "avail"))
+    return FileSystem(_text(row.get("device")), _text(row.get("fstype")), *sizes)
+
+
+def _object(value: object) -> dict[str, Any]:
+    return value if isinstance(value, dict) else {}
+
+
+def _seconds(value: object) -> float:
+    return max(value, 0.0) if isinstance(value, float) and math.isfinite(value) else _count(value)
+
+
+def _count(value: object) -> int:
+    return max(_number(value), 0)
 
 
 def _number(value: object) -> int:
     return min(max(value, -1), 1 << 62) if isinstance(value, int) and not isinstance(value, bool) else 0
 
 
-def _text(value: object) -> str:
-    return value[:TEXT_MAX] if isinstance(value, str) and value.isprintable() else ""
+def _text(value: object, most: int = TEXT_MAX) -> str:
+    return value[:most] if isinstance(value, str) and value[:most].isprintable() else ""
 
 
 def _interfaces(running: RunningMachine) -> dict[str, NetworkInterface]:
@@ -99,8 +165,7 @@ def _merged(own: Mapping[str, NetworkInterface], told: Mapping[object, object]) 
     for name, interface in list(told.items())[:INTERFACES_MAX]:
         if not isinstance(interface, dict) or not _text(name):
             continue
-        hwaddr, counters = _text(interface.get("hwaddr")), interface.get("counters")
-        counters = counters if isinstance(counters, dict) else {}
+        hwaddr, counters = _text(interface.get("hwaddr")), _object(interface.get("counters"))
         addresses = interface.get("addresses")
         found[_text(name)] = NetworkInterface(
             name=_text(name),

@@ -5,13 +5,15 @@ Owns what `size` means, with Incus' texts. Used by the storage drivers and their
 
 from __future__ import annotations
 
+import asyncio
 import os
+import stat
 from pathlib import Path
 from typing import Final
 
 from incus_actors.drivers.base import DriverError
 from incus_actors.drivers.storage.base import BLOCK_SIZE_DEFAULT
-from incus_actors.drivers.storage.specs import VolumeSpec
+from incus_actors.drivers.storage.specs import Usage, VolumeSpec
 from incus_actors.errors import BadRequestError, MemberError
 from incus_actors.model.config_values import parse_size
 
@@ -42,6 +44,15 @@ def enlarge(volume: VolumeSpec, disk: Path, size: int) -> None:
         os.truncate(disk, size)
     except OSError as error:
         raise DriverError(f"Failed to resize volume {volume.label}: {error.strerror}") from error
+
+
+async def disk_usage(disk: Path) -> Usage | None:
+    """Return what is written of a disk, and its size; None if it is no file just now."""
+    try:
+        found = await asyncio.to_thread(disk.stat)
+    except OSError:
+        return None
+    return Usage(min(found.st_blocks * 512, found.st_size), found.st_size) if stat.S_ISREG(found.st_mode) else None
 
 
 def too_much(volume: VolumeSpec, held_bytes: int) -> MemberError:

@@ -168,7 +168,9 @@ class AccessService:
         return path if path.is_file() else None
 
     def clear_console_log(self, project: str, name: str, caller: Caller | None = None) -> None:
-        """Empty it; a running console goes on writing at its beginning."""
+        """Empty it; a running console goes on writing at its beginning. Raises MemberError for a virtual machine, as Incus does."""
+        if self._instances.record(project, name).type != "container":
+            raise MemberError("Instance is not container type")
         path = self._instances.log_directory(project, name) / CONSOLE_LOG
         with contextlib.suppress(FileNotFoundError), path.open("r+b") as file:
             file.truncate(0)

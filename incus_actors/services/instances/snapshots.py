@@ -22,6 +22,7 @@ from incus_actors.actors.instances.snapshot_plans import (
     restored_config,
     restored_devices,
 )
+from incus_actors.actors.instances.stateful import check_stateful
 from incus_actors.actors.plans.plans import Plans, busy
 from incus_actors.actors.runtime.ref import AskError
 from incus_actors.actors.runtime.system import ActorSystem
@@ -119,7 +120,9 @@ class InstanceSnapshotService:
         record = self._life.record(project, name)
         check_no_plan(self._host, record.id)
         if post.stateful:
-            if not is_true(record.expanded_config.get("migration.stateful")):
+            if record.type == "virtual-machine":
+                check_stateful(self._host, record, "snapshot")
+            elif not is_true(record.expanded_config.get("migration.stateful")):
                 raise BadRequestError(
                     "Stateful snapshots require that the instance has migration.stateful be set to true"
                 )

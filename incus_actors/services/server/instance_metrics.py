@@ -112,8 +112,8 @@ def _file_systems(measured: list[tuple[Labels, Measured]]) -> Iterator[Metric]:
             f"incus_filesystem_{name}", text, labels=("device", "fstype", "mountpoint", *_INSTANCE)
         )
         for labels, one in measured:
-            if one.root is not None:
-                family.add_metric((one.root.device, one.root.kind, "/", *labels), value(one.root))
+            for place, found in sorted(one.file_systems.items()):
+                family.add_metric((found.device, found.kind, place, *labels), value(found))
         yield family
 
 

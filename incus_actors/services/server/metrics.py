@@ -72,17 +72,22 @@ class MetricsService:
     ) -> list[tuple[Labels, Measured]]:
         """Return those that run; `pools`: the pool of each, by project and name."""
         found: list[tuple[Labels, Measured]] = []
-        for record in records:
-            if record.phase:
-                continue
-            try:
-                one = await self._host.driver.measure(self._spec(record, pools.get((record.project, record.name), "")))
-            except (ApiError, OSError, *UNREADABLE) as error:
-                _log.warning("%s can't be measured: %s", record.name, error)
-                continue
-            if one is not None:
-                found.append(((record.name, record.project, record.type), one))
-            await asyncio.sleep(0)  # others have their turn: each one takes a millisecond
+
+        async def measure(some: Sequence[InstanceRecord]) -> None:
+            for record in some:
+                pool = pools.get((record.project, record.name), "")
+                try:
+                    one = await self._host.driver.measure(self._spec(record, pool))
+                except (ApiError, OSError, *UNREADABLE) as error:
+                    _log.warning("%s can't be measured: %s", record.name, error)
+                    continue
+                if one is not None:
+                    found.append(((record.name, record.project, record.type), one))
+                await asyncio.sleep(0)  # others have their turn: each one takes a millisecond
+
+        ready = [record for record in records if not record.phase]
+        machines = [[record] for record in ready if record.type != "container"]  # side by side: agents may be silent
+        await asyncio.gather(*map(measure, ([record for record in ready if record.type == "container"], *machines)))
         return found
 
     def _exposed(self, records: Sequence[InstanceRecord]) -> list[Metric]:

@@ -20,7 +20,7 @@ from cryptography.hazmat.primitives.serialization import load_der_public_key
 from incus_actors.drivers.qemu.hypervisor import run_directory
 from incus_actors.testing.images.tiny_machine import TinyMachine, tiny_machine
 from incus_actors.testing.lab.cluster import wait_for
-from incus_actors.testing.lab.machines import has_kvm
+from incus_actors.testing.lab.machines import has_kvm, said
 
 pytestmark = [
     pytest.mark.timeout(600),
@@ -80,7 +80,7 @@ def first_of_spice(address: str) -> int:
 
 
 def check_what_it_shows(incus, member) -> None:
-    """Its serial console, its screen, its metrics."""
+    """Its serial console, its screen, its metrics, its state."""
     console = pexpect.spawn("incus console v1", env=incus.environment, timeout=BOOT_S, encoding="utf-8")
     with console:
         console.expect("To detach")
@@ -94,9 +94,37 @@ def check_what_it_shows(incus, member) -> None:
         vga.expect(r"spice\+unix://(\S+)\s")
         assert first_of_spice(vga.match[1].decode()) == 103  # SPICE_MSG_MAIN_INIT
     assert raw(incus.member, "/1.0/instances/v1/console?type=vga").startswith(b"\x89PNG")
-    assert b'incus_cpu_effective_total{name="v1",project="default",type="virtual-machine"} 1' in raw(
-        member, "/1.0/metrics"
-    )
+    labels = 'name="v1",project="default",type="virtual-machine"'
+    of_its_agent = f'incus_filesystem_size_bytes{{device="/dev/sda",fstype="ext4",mountpoint="/",{labels}}} 3'
+    wait_for(lambda: of_its_agent.encode() in raw(member, "/1.0/metrics"), "its metrics", timeout_s=BOOT_S)
+    info = wait_for(lambda: "Hostname: v1" in (text := incus("info", "v1")) and text, "its system", timeout_s=BOOT_S)
+    assert "Disk usage:\n    root: " in info
+
+
+def check_its_nic(incus) -> None:
+    """It has begun with filters and a limit; they go, and others come, while it runs."""
+
+    def answers(*pings: str, first: str = ":") -> int:
+        """Return how many of these pings its host answers."""
+        script = "; ".join([first, *(f"ping -c1 {options} 10.99.7.1" for options in pings)])
+        return said(incus.run, "v1", f"{script}; true").count("1 packets received")
+
+    def change(option: str) -> None:
+        incus("config", "device", "set", "v1", "eth0", option)
+
+    large = "-s60000"  # a limit lets one through at most; at 8 kbit the next takes a minute
+    assert answers(f"{large} -W1", f"{large} -W1") <= 1
+    change("limits.ingress=")
+    assert answers(f"{large} -W60", f"{large} -W60") == 2
+    change("limits.egress=8kbit")
+    assert answers(f"{large} -W1", f"{large} -W1") <= 1
+    change("limits.egress=")
+    assert answers("-W1 -I 10.99.7.8", first="ip addr add 10.99.7.8/24 dev eth0") == 0
+    change("security.ipv4_filtering=false")
+    assert answers("-W60 -I 10.99.7.8") == 1
+    assert answers("-W1", first="ip link set eth0 address 02:00:00:00:00:08") == 0
+    change("security.mac_filtering=false")
+    assert answers("-W60", first="ip neigh flush dev eth0") == 1
 
 
 def raw(member, path: str) -> bytes:
@@ -108,11 +136,16 @@ def raw(member, path: str) -> bytes:
 
 
 def check_refusals(incus, container_image: str) -> None:
-    """What can't be a machine, or makes no sense for one."""
+    """What can't be a machine, or makes no sense for one; docs/virtual-machines.md says how a real Incus was asked."""
     for command, text in (
         (f"init {container_image} v0 --vm", "Asked for a VM but image is of type container"),
         ("init vm v0 --vm -d root,size=8MiB", "Source image size (41943040) exceeds specified volume size (8388608)"),
-        ("config device add empty d unix-char path=/dev/null", 'Unsupported device type "unix-char"'),
+        ("config device add empty d unix-char path=/dev/null", "Unsupported device type"),
+        ("config device add empty d nic nictype=ipvlan parent=eth0", "Unsupported device type"),
+        ("config set empty limits.kernel.nofile=5", "Invalid config: limits.kernel.nofile isn't supported for VMs"),
+        ("query -X DELETE /1.0/instances/empty/console", "Instance is not container type"),
+        ("file pull empty/etc/x -", "Failed getting instance SFTP connection: Instance is not running"),
+        ("snapshot create empty --stateful", "Stateful snapshot requires migration.stateful to be set to true"),
         ("config set empty security.privileged=true", "Unknown configuration key: security.privileged"),
         ("console empty --type=vga", "Instance is not running"),
     ):
@@ -126,11 +159,12 @@ def test_a_machine_lives_like_a_container(incus, cluster, machine, image, tmp_pa
     keys = [word for item in machine.config().items() for word in ("-c", "=".join(item))]
     incus("init", "vm", "v1", "--vm", *here, "-d", "root,size=64MiB", *keys, timeout=BOOT_S)
     web = f"{cluster.members[0].address}:8080"
-    incus("config", "device", "add", "v1", "eth0", "nic", "network=vmbr", "ipv4.address=10.99.7.7")
+    filters = ("security.mac_filtering=true", "security.ipv4_filtering=true", "limits.ingress=8kbit")
+    incus("config", "device", "add", "v1", "eth0", "nic", "network=vmbr", "ipv4.address=10.99.7.7", *filters)
     leads = (f"listen=tcp:{web}", "connect=tcp:0.0.0.0:80", "nat=true")
     incus("config", "device", "add", "v1", "web", "proxy", *leads)
     (tmp_path / "of the host").write_text("seen\n")
-    incus("config", "device", "add", "v1", "shared", "disk", f"source={tmp_path}", "path=/shared")
+    incus("config", "device", "add", "v1", "shared", "disk", f"source={tmp_path}", "path=/shared", "io.bus=virtiofs")
     incus("config", "device", "add", "v1", "fixed", "disk", f"source={tmp_path}", "path=/fixed", "readonly=true")
     incus("config", "device", "add", "v1", "tpm", "tpm")
     incus("start", "v1", timeout=BOOT_S)
@@ -141,6 +175,9 @@ def test_a_machine_lives_like_a_container(incus, cluster, machine, image, tmp_pa
     assert (done.returncode, done.stdout, done.stderr) == (7, "hello\n", "v1\n")
     incus("file", "push", "-q", "-", "v1/root/x", "--mode", "0600", input="in and out\n")
     assert incus("file", "pull", "-q", "v1/root/x", "-") == "in and out\n"
+    incus("file", "create", "v1/root/y")
+    incus("file", "delete", "v1/root/y")
+    assert incus.run("file", "pull", "v1/root/y", "-").returncode
     inside = "cat '/shared/of the host'; echo back >/shared/new; echo no >/fixed/new; ls /dev/tpm0"
     done = incus.run("exec", "v1", "--", "sh", "-c", inside, timeout=BOOT_S)
     assert (done.stdout, (tmp_path / "new").read_text()) == ("seen\n/dev/tpm0\n", "back\n"), done.stderr
@@ -156,6 +193,7 @@ def test_a_machine_lives_like_a_container(incus, cluster, machine, image, tmp_pa
     ]
 
     check_what_it_shows(incus, cluster.members[0])
+    check_its_nic(incus)
 
     # its daemon and its libvirtd are killed, and it doesn't notice
     incus("exec", "v1", "--", "sync", timeout=BOOT_S)  # a snapshot has what is on the disk, as after a power cut

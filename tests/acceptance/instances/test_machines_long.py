@@ -42,14 +42,18 @@ def two_members(incus_on) -> Iterator[Mortals]:
         lab.destroy()
 
 
+def make_pool(lab: LabCluster, incus, driver: str) -> None:
+    for member in lab.members:  # on one machine, so the pools need names of their own
+        name = [f"zfs.pool_name={lab.network.prefix}{member.name}"] if driver == "zfs" else []
+        incus("storage", "create", "p", driver, "--target", member.name, "size=1GiB", *name)
+    incus("storage", "create", "p", driver)
+
+
 @pytest.mark.parametrize("driver", ["btrfs", "zfs"])
 def test_snapshots_and_a_live_move_in_pools_that_keep_moments(incus_on, tmp_path, driver: str) -> None:
     with answering(tmp_path) if driver == "zfs" else contextlib.nullcontext(), two_members(incus_on) as mortals:
         lab, incus = mortals.lab, incus_on(mortals.lab.members[0])
-        for member in lab.members:  # on one machine, so the pools need names of their own
-            name = [f"zfs.pool_name={lab.network.prefix}{member.name}"] if driver == "zfs" else []
-            incus("storage", "create", "p", driver, "--target", member.name, "size=500MiB", *name)
-        incus("storage", "create", "p", driver)
+        make_pool(lab, incus, driver)
         incus("launch", "vm", "v1", "--vm", "--target=m1", "-s=p", *KEYS, timeout=BOOT_S)
         said(incus.run, "v1", "echo before >/root/x; sync; echo first >/tmp/boot")
         incus("snapshot", "create", "v1", "s1")
@@ -59,6 +63,37 @@ def test_snapshots_and_a_live_move_in_pools_that_keep_moments(incus_on, tmp_path
         incus("snapshot", "restore", "v1", "s1", timeout=BOOT_S)
         assert said(incus.run, "v1", "cat /root/x") == "before\n"
         incus("delete", "-f", "v1")
+        incus("storage", "delete", "p")
+
+
+@pytest.mark.parametrize("driver", ["btrfs", "zfs"])
+def test_block_volumes_and_kept_memory_in_such_pools(incus_on, tmp_path, driver: str) -> None:
+    with answering(tmp_path) if driver == "zfs" else contextlib.nullcontext(), two_members(incus_on) as mortals:
+        lab, incus = mortals.lab, incus_on(mortals.lab.members[0])
+        make_pool(lab, incus, driver)
+        incus("storage", "volume", "create", "p", "b", "--type=block", "size=8MiB", "--target=m1")
+        incus("init", "vm", "v1", "--vm", "--target=m1", "-s=p", *KEYS)
+        incus("storage", "volume", "attach", "p", "b", "v1")
+        incus("start", "v1", timeout=BOOT_S)
+        said(incus.run, "v1", "echo before >/dev/sdb; sync")
+        incus("storage", "volume", "snapshot", "create", "p", "b", "s1")
+        said(incus.run, "v1", "echo after >/dev/sdb; sync")
+        incus("stop", "v1", timeout=BOOT_S)
+        incus("storage", "volume", "snapshot", "restore", "p", "b", "s1")
+        incus("storage", "volume", "set", "p", "b", "size=16MiB")
+        incus("start", "v1", timeout=BOOT_S)
+        assert said(incus.run, "v1", "head -1 /dev/sdb; cat /sys/block/sdb/size") == "before\n32768\n"
+        incus("storage", "volume", "detach", "p", "b", "v1")
+
+        # its memory is larger than its disk, and is copied with it
+        said(incus.run, "v1", "yes | head -c 80000000 >/tmp/large")
+        incus("snapshot", "create", "v1", "s1", "--stateful", timeout=BOOT_S)
+        incus("stop", "-f", "v1")
+        incus("copy", "v1", "v2", "--target=m2", timeout=BOOT_S)
+        incus("snapshot", "restore", "v2", "s1", "--stateful", timeout=BOOT_S)
+        assert said(incus.run, "v2", "stat -c %s /tmp/large") == "80000000\n"
+        incus("delete", "-f", "v1", "v2")
+        incus("storage", "volume", "delete", "p", "b")
         incus("storage", "delete", "p")
 
 

@@ -52,7 +52,8 @@ async def machine(tmp_path):
         one.qemu = RememberingDriver(DriverInfo("qemu", "9.1", confines=True))
         one.host.driver = InstanceDrivers({"container": one.driver, "virtual-machine": one.qemu})
         empty = InstanceSource(type="none")
-        await one.create("v1", type="virtual-machine", source=empty, start=True, config={"migration.stateful": "true"})
+        config = {"migration.stateful": "true", "limits.memory": "256MiB"}
+        await one.create("v1", type="virtual-machine", source=empty, start=True, config=config)
         yield one
 
 
@@ -94,7 +95,19 @@ async def test_a_stop_that_fails_leaves_it_running(machine, api):
 
 async def test_it_is_refused_without_the_key(machine, api):
     await api("PATCH", ONE, {"config": {"migration.stateful": "false"}})
-    assert await change(api, **STOP) == "Stateful stop requires the instance to have migration.stateful be set to true"
+    assert await change(api, **STOP) == "Stateful stop requires migration.stateful to be set to true"
+
+
+async def test_its_memory_must_fit_into_the_room_for_it(machine, api):
+    refusal = "limits.memory is less than size.state on the root disk device"
+    await api("PATCH", ONE, {"config": {"limits.memory": "600MiB"}})
+    root = (await api("GET", ONE))[1]["expanded_devices"]["root"]
+    for size in ("", "599MiB"):
+        await api("PATCH", ONE, {"devices": {"root": {**root, "size.state": size}}})
+        assert (await change(api, **STOP)).endswith(refusal)
+        assert (await api("POST", f"{ONE}/snapshots", {"stateful": True}))[1]["err"].endswith(refusal)
+    await api("PATCH", ONE, {"devices": {"root": {**root, "size.state": "600MiB"}}})
+    assert await change(api, **STOP) == ""
 
 
 async def test_a_host_that_goes_down_keeps_it(machine, api):

@@ -46,7 +46,7 @@ MEASURED = Measured(
     memory={name: number for number, name in enumerate(MEMORY)},
     disks={"sda": DiskCounters(1, 2, 3, 4)},
     network={"eth0": NetworkInterface("eth0", (), dict.fromkeys(COUNTERS.split(), 7))},
-    root=FileSystem("/dev/sda1", "ext4", 300, 200, 100),
+    file_systems={"/": FileSystem("/dev/sda1", "ext4", 300, 200, 100)},
 )
 
 

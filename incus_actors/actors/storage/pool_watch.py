@@ -15,6 +15,7 @@ from typing import Final
 from incus_actors.actors.host import Host, pool_spec
 from incus_actors.domain.instance_config import is_true
 from incus_actors.domain.leases.leases import SHARED
+from incus_actors.drivers.storage.base import Recounts
 from incus_actors.errors import ApiError, UnavailableError
 from incus_actors.state.queries import instances as queries
 from incus_actors.state.queries import warnings as warning_queries
@@ -25,6 +26,7 @@ _log = logging.getLogger(__name__)
 
 AGAIN_S: Final = 1.0
 AGAIN_MAX_S: Final = 30.0
+RECOUNT_S: Final = 5.0
 POOL_UNAVAILABLE: Final = 23  #: the number of this kind of warning (services/server/warnings.py shows it)
 
 
@@ -52,6 +54,14 @@ class PoolWatch:
         """Mount every pool and remove leftovers of a crash, before anybody works; what can't be done is noted."""
         for pool in self._pools():
             await self._try(pool, first=True)
+
+    async def keep_sizes(self) -> None:
+        """For ever: have drivers see to it that the sizes of volumes hold."""
+        drivers = [driver for driver in self._host.storage.values() if isinstance(driver, Recounts)]
+        while drivers:
+            await asyncio.sleep(RECOUNT_S)
+            for driver in drivers:
+                await driver.recount()
 
     async def follow(self) -> None:
         """Warn of what is missing, and try again until nothing is."""

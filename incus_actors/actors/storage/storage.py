@@ -90,6 +90,7 @@ class StorageActor(Actor):
         self._unsubscribe = self._host.consensus().subscribe_applied(self._applied)
         self.context.run(self._put_right(), name="storage: compare volumes with rows")
         self.context.run(self._pools.follow(), name="storage: look for missing pools")
+        self.context.run(self._pools.keep_sizes(), name="storage: have sizes hold")
         self.context.run(kept_files.follow(self._host), name="storage: who keeps files from being moved")
 
     async def stopped(self, reason: str) -> None:

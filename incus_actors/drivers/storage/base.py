@@ -206,3 +206,11 @@ class StorageDriver(Protocol):
     ) -> AbstractAsyncContextManager[VolumeReceiver]:
         """Take a new volume in. Leaving the block without `keep` leaves nothing behind. None of its parts may hold more than the size of the
         volume, from the first byte on, unless it `moves`: it is in the cluster already, and has to get away from where it is."""
+
+
+@runtime_checkable
+class Recounts(Protocol):
+    """A StorageDriver whose sizes hold only while somebody looks after them."""
+
+    async def recount(self) -> None:
+        """Make them hold again where they don't; called every few seconds. Says in the log what it can't do."""

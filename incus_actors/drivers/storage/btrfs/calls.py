@@ -11,6 +11,7 @@ import ctypes
 import errno
 import os
 import struct
+import uuid
 from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
 from functools import partial
@@ -40,7 +41,9 @@ _NO_LIMIT: Final = (1 << 64) - 1
 _SEARCH_ARGUMENTS: Final = struct.Struct("=7Q4I4Q3992s")
 _FOUND: Final = struct.Struct("=QQQII")
 #: Where the file system counts, and what it writes there of each subvolume.
-_QUOTA_TREE, _COUNTED, _LIMITED = 8, 242, 244
+_QUOTA_TREE, _STATUS, _COUNTED, _LIMITED = 8, 240, 242, 244
+_RESCANS, _INCONSISTENT = 2, 4  #: in the status
+_LEVELS: Final = 8  #: no tree has so many
 
 _libc = ctypes.CDLL(None, use_errno=True)
 _libc.ioctl.argtypes = (ctypes.c_int, ctypes.c_ulong, ctypes.c_void_p)
@@ -56,6 +59,8 @@ _SEND: Final = _number(_WRITES, 38, _SEND_ARGUMENTS.size)
 _ABOUT: Final = _number(_READS, 60, _INFO_BYTES)
 _SEARCH: Final = _number(_WRITES | _READS, 17, _SEARCH_ARGUMENTS.size)
 _LIMIT: Final = _number(_READS, 43, _LIMIT_ARGUMENTS.size)
+_RESCAN: Final = _number(_WRITES, 44, 64)
+_FILE_SYSTEM: Final = _number(_READS, 31, 1024)
 
 
 class Subvolume(Struct, frozen=True):
@@ -181,6 +186,31 @@ def counted(subvolume: Path) -> Counted | None:
     _, referenced, _, own = struct.unpack_from("<4Q", found)
     size = struct.unpack_from("<QQ", limited)[1] if limited and limited[0] & _REFERENCED else 0
     return Counted(referenced, own, 0 if size == _NO_LIMIT else size)
+
+
+def recount(root: Path) -> bool:
+    """Begin to count anew if the kernel has given up counting in a file system; return whether it had. Raises OSError."""
+    descriptor = os.open(root, os.O_RDONLY | os.O_DIRECTORY)
+    try:
+        status = _quota(descriptor, _STATUS, 0, root)
+        if not status or struct.unpack_from("<3Q", status)[2] & (_RESCANS | _INCONSISTENT) != _INCONSISTENT:
+            return False
+        _call(descriptor, _RESCAN, b"", 64, root)
+        return True
+    finally:
+        os.close(descriptor)
+
+
+def count_all_drops(root: Path) -> None:
+    """Have the kernel go on counting when a large snapshot goes: since Linux 6.12 it gives up then, unless told. Raises OSError."""
+    descriptor = os.open(root, os.O_RDONLY | os.O_DIRECTORY)
+    try:
+        name = uuid.UUID(bytes=_call(descriptor, _FILE_SYSTEM, b"", 1024, root)[16:32])
+    finally:
+        os.close(descriptor)
+    setting = Path(f"/sys/fs/btrfs/{name}/qgroups/drop_subtree_threshold")
+    if os.access(setting, os.W_OK):
+        setting.write_text(str(_LEVELS))
 
 
 def _quota(descriptor: int, kind: int, number: int, what: Path) -> bytes:

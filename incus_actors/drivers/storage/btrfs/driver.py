@@ -22,6 +22,7 @@ from incus_actors.drivers.storage.btrfs import calls as kernel
 from incus_actors.drivers.storage.btrfs import tools
 from incus_actors.drivers.storage.btrfs.calls import in_thread
 from incus_actors.drivers.storage.btrfs.generations import BtrfsGenerations, sent
+from incus_actors.drivers.storage.btrfs.quotas import Quotas
 from incus_actors.drivers.storage.generations import DIRECTORY, Generations
 from incus_actors.drivers.storage.path_storage import PathStorage
 from incus_actors.drivers.storage.path_trees import DIRECTORIES
@@ -33,7 +34,6 @@ from incus_actors.tasks import spawn
 
 BTRFS = "btrfs"  #: the format of streams that only btrfs understands
 _OPTIONS = "user_subvol_rm_allowed"
-_STALE_GROUPS = 32  #: so many may wait
 _OWN_MARK = ".made-by-incus-actors"  #: in a subvolume that we made, so that we may remove it with the pool
 #: Not those of copies that follow: who reads a volume may be slow. As many as anybody may want, for one tenant's readers keep theirs
 _senders = ThreadPoolExecutor(1024, "btrfs-send-volume")
@@ -54,8 +54,7 @@ class BtrfsStorage(PathStorage):
         self.info = DriverInfo("btrfs", "")
         self._generations = BtrfsGenerations(self)
         self.generations: Generations | None = self._generations
-        self._counted: set[Path] = set()  #: pools whose quota groups are known to be on
-        self._dropped: dict[Path, int] = {}  #: since stale quota groups were last removed
+        self._quotas = Quotas()
 
     def availability(self) -> Availability:
         """Return whether the programs and the kernel's part are here."""
@@ -239,7 +238,7 @@ class BtrfsStorage(PathStorage):
             await tools.delete_subvolume(Path(source))
         with contextlib.suppress(FileNotFoundError, OSError):
             target.rmdir()
-        self._counted.discard(target)
+        self._quotas.forget(target)
 
     # --- trees ----------------------------------------------------------------------------------------------
 
@@ -292,15 +291,9 @@ class BtrfsStorage(PathStorage):
         await in_thread(trees.keep_names, tree.parent)
 
     async def drop_tree(self, path: Path) -> None:
-        """Remove a subvolume with those inside it, or a directory with subvolumes in it; from time to time the quota
-        groups that such leave, which slow every write down."""
+        """Remove a subvolume with those inside it, or a directory with subvolumes in it."""
         await tools.drop(path)
-        root = next((root for root in self._counted if path.is_relative_to(root)), None)
-        if root is not None:
-            self._dropped[root] = self._dropped.get(root, 0) + 1
-            if self._dropped[root] >= _STALE_GROUPS:
-                self._dropped[root] = 0
-                await tools.forget_stale_groups(root)
+        await self._quotas.dropped(path)
 
     async def delete_snapshot(self, volume: VolumeSpec, snapshot: str) -> None:
         """Remove a snapshot, or leave it under its name: one that is still being sent can't go yet, and whoever tries again finds it by that.
@@ -313,11 +306,9 @@ class BtrfsStorage(PathStorage):
     async def limit(self, pool: PoolSpec, path: Path, size: int) -> None:
         """Set the quota group of a subvolume; nothing is switched on before the first size."""
         root = self._default_path(pool)
-        if not size and not await self._counts(root):
+        if not size and not await self._quotas.are_on(root):
             return
-        if root not in self._counted:
-            await commands.run("btrfs", "quota", "enable", str(root))
-            self._counted.add(root)
+        await self._quotas.switch_on(root)
         await in_thread(kernel.limit, root, path, size)
 
     async def resize_volume(self, volume: VolumeSpec, size: int) -> None:
@@ -333,10 +324,9 @@ class BtrfsStorage(PathStorage):
             await self.limit(volume.pool, path, 0 if before is None else before.total_bytes)
             raise too_much(volume, now.used_bytes)
 
-    async def _counts(self, root: Path) -> bool:
-        if root not in self._counted and await commands.run_quietly("btrfs", "qgroup", "show", str(root)):
-            self._counted.add(root)
-        return root in self._counted
+    async def recount(self) -> None:
+        """See Recounts."""
+        await self._quotas.recount()
 
     async def measured(self, pool: PoolSpec, path: Path) -> Usage | None:
         """Return what the quota group counts; None while quota groups are off."""
@@ -353,7 +343,7 @@ class BtrfsStorage(PathStorage):
         removed = await super().reconcile(pool)
         removed += [f"unfinished generation {name} removed" for name in await self._generations.tidy(pool)]
         root = self._default_path(pool)
-        if mounts.mounted_at(root) is not None and await self._counts(root):
+        if mounts.mounted_at(root) is not None and await self._quotas.are_on(root):
             await tools.forget_stale_groups(root)
         return removed
 

@@ -127,7 +127,9 @@ def stale_groups(groups: str, subvolumes: str) -> list[str]:
 async def forget_stale_groups(root: Path) -> None:
     """Remove quota groups of subvolumes that are gone (newer kernels do that by themselves)."""
     groups = await commands.run("btrfs", "qgroup", "show", "--raw", "-r", str(root))
-    for group in stale_groups(groups, await commands.run("btrfs", "subvolume", "list", str(root))):
+    # In this order, and also those that are still being removed: without their groups the kernel's numbers go wrong.
+    listed = [await commands.run("btrfs", "subvolume", "list", *which, str(root)) for which in ((), ("-d",))]
+    for group in stale_groups(groups, "\n".join(listed)):
         await commands.run_quietly("btrfs", "qgroup", "destroy", group, str(root))
 
 

@@ -7,6 +7,7 @@ import contextlib
 import os
 import re
 import struct
+import subprocess
 from pathlib import Path
 
 import pytest
@@ -144,6 +145,28 @@ async def test_snapshots_are_restored_all_or_nothing(driver, pool):
     await driver.delete_volume(copy)
     assert subvolumes(driver, pool) == []
     assert not list((driver.pool_path(pool) / "custom-snapshots").iterdir())
+
+
+async def test_sizes_hold_again_when_the_kernel_has_given_up_counting(driver, pool):
+    path, root = await driver.create_volume(custom(pool, "v", size="24MiB")), driver.pool_path(pool)
+
+    def btrfs(*words: object) -> str:
+        done = subprocess.run(["btrfs", *map(str, words), root], check=False, capture_output=True, text=True)
+        return done.stdout + done.stderr
+
+    btrfs("quota", "rescan", "-W")
+    (path / "shared").write_bytes(os.urandom(1 << 20))
+    await driver.create_snapshot(custom(pool, "v"), "s")
+    kernel.settle(root)
+    btrfs("qgroup", "create", "1/1")
+    btrfs("qgroup", "assign", "--no-rescan", f"0/{kernel.about(path).id}", "1/1")  # of what is shared: too much for it
+    kernel.settle(root)
+    assert "inconsistent" in btrfs("qgroup", "show")
+    await driver.recount()
+    btrfs("quota", "rescan", "-W")
+    assert "inconsistent" not in btrfs("qgroup", "show", "--sync")
+    with pytest.raises(OSError, match="quota"):
+        (path / "big").write_bytes(os.urandom(48 << 20))
 
 
 async def test_sizes_are_kept_and_usage_is_told(driver, pool):

@@ -115,6 +115,7 @@ def taken_over(record: InstanceRecord, rows: Sequence[InstanceSnapshotRow | NewI
                     **{key: value for key, value in record.config.items() if key.startswith("volatile.")},
                 },
                 devices=_in_pool(row, record),
+                stateful=row.stateful,
             ),
         )
         for row in rows

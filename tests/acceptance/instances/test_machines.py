@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import json
 import os
 import shutil
 import signal
@@ -17,6 +18,7 @@ from cryptography.hazmat.primitives import hashes
 from cryptography.hazmat.primitives.asymmetric import padding
 from cryptography.hazmat.primitives.serialization import load_der_public_key
 
+from incus_actors.drivers.qemu.agent import MISSING
 from incus_actors.drivers.qemu.hypervisor import run_directory
 from incus_actors.testing.images.tiny_machine import TinyMachine, tiny_machine
 from incus_actors.testing.lab.cluster import wait_for
@@ -99,6 +101,26 @@ def check_what_it_shows(incus, member) -> None:
     wait_for(lambda: of_its_agent.encode() in raw(member, "/1.0/metrics"), "its metrics", timeout_s=BOOT_S)
     info = wait_for(lambda: "Hostname: v1" in (text := incus("info", "v1")) and text, "its system", timeout_s=BOOT_S)
     assert "Disk usage:\n    root: " in info
+
+
+def check_commands(incus) -> None:
+    """With a terminal, as somebody else, ended by a signal, and with the output kept."""
+    shell = "incus exec v1 --user 7 --cwd /tmp --env A=b -- sh"
+    with pexpect.spawn(shell, env=incus.environment, timeout=BOOT_S, dimensions=(30, 90)) as terminal:
+        terminal.sendline("echo $(id -u) $PWD $A $(stty size)")
+        terminal.expect("7 /tmp b 30 90")
+        terminal.setwinsize(31, 91)
+        terminal.sendline("""until [ "$(stty size)" = "31 91" ]; do :; done; exit 5""")
+        terminal.expect(pexpect.EOF)
+    assert terminal.exitstatus == 5
+    waits = ["incus", "exec", "v1", "--", "sh", "-c", "trap 'exit 9' TERM; echo; while :; do usleep 100000; done"]
+    with subprocess.Popen(waits, env=incus.environment, stdin=subprocess.DEVNULL, stdout=subprocess.PIPE) as client:
+        client.stdout.readline()
+        client.terminate()
+        assert client.wait(BOOT_S) == 9
+    kept = json.dumps({"command": ["echo", "kept"], "record-output": True})
+    ended = json.loads(incus("query", "--wait", "-XPOST", f"-d{kept}", "/1.0/instances/v1/exec"))
+    assert raw(incus.member, ended["metadata"]["output"]["1"]) == b"kept\n"
 
 
 def check_its_nic(incus) -> None:
@@ -193,6 +215,7 @@ def test_a_machine_lives_like_a_container(incus, cluster, machine, image, tmp_pa
     ]
 
     check_what_it_shows(incus, cluster.members[0])
+    check_commands(incus)
     check_its_nic(incus)
 
     # its daemon and its libvirtd are killed, and it doesn't notice
@@ -206,6 +229,11 @@ def test_a_machine_lives_like_a_container(incus, cluster, machine, image, tmp_pa
     cluster.wait_until_healthy()
     assert incus("exec", "v1", "--", "cat", "/root/x", timeout=BOOT_S) == "in and out\n"
     assert pid_of(cluster, "qemu/v1.pid") == qemu
+
+    # without its agent it has its address still, and says what is missing
+    incus.run("exec", "v1", "--", "sh", "-c", "printf '#!/bin/sh\nexec sleep 1d' >/etc/agent; killall incus-agent")
+    wait_for(lambda: MISSING in incus.run("exec", "v1", "--", "true").stderr, "no agent", timeout_s=BOOT_S)
+    assert incus("list", "-f", "csv", "-c", "4", "v1") == "10.99.7.7 (eth0)\n"
 
     # it stands still, goes on, and its power button works
     incus("pause", "v1", timeout=BOOT_S)

@@ -1,4 +1,4 @@
-"""What CI has no time for, with a tiny machine: its daemon dies at every step of a start and a stop; it lives on btrfs and ZFS, and with a macvlan."""
+"""What CI has no time for, with a tiny machine: its daemon dies at every step of a start and a stop; it lives on btrfs and ZFS, has a macvlan, is published."""
 
 from __future__ import annotations
 
@@ -86,15 +86,33 @@ def test_block_volumes_and_kept_memory_in_such_pools(incus_on, tmp_path, driver:
         incus("storage", "volume", "detach", "p", "b", "v1")
 
         # its memory is larger than its disk, and is copied with it
-        said(incus.run, "v1", "yes | head -c 80000000 >/tmp/large")
+        said(incus.run, "v1", "for N in 1 2 3 4 5 6; do cp /run/incus_agent/incus-agent /tmp/$N; done")
         incus("snapshot", "create", "v1", "s1", "--stateful", timeout=BOOT_S)
         incus("stop", "-f", "v1")
         incus("copy", "v1", "v2", "--target=m2", timeout=BOOT_S)
         incus("snapshot", "restore", "v2", "s1", "--stateful", timeout=BOOT_S)
-        assert said(incus.run, "v2", "stat -c %s /tmp/large") == "80000000\n"
+        assert said(incus.run, "v2", "ls /tmp").split() == list("123456")
         incus("delete", "-f", "v1", "v2")
         incus("storage", "volume", "delete", "p", "b")
         incus("storage", "delete", "p")
+
+
+def test_it_is_changed_while_it_runs_restarted_and_published(incus_on) -> None:
+    with two_members(incus_on) as mortals:
+        incus = incus_on(mortals.lab.members[1])
+        incus("launch", "vm", "v1", "--vm", "--target=m1", f"-n={SEGMENT}", *KEYS, timeout=BOOT_S)
+        said(incus.run, "v1", "ls /sys/class/net/eth0; touch /tmp/boot; echo kept >/root/x")
+        incus("config", "device", "remove", "v1", "eth0")
+        assert said(incus.run, "v1", "ls /sys/class/net") == "lo\n"
+        incus("config", "set", "v1", "limits.memory=200MiB")
+        total_kib = lambda: int(said(incus.run, "v1", "head -1 /proc/meminfo").split()[1])  # noqa: E731
+        wait_for(lambda: total_kib() < 200 << 10, "less memory", timeout_s=BOOT_S, every_s=1)
+        incus("restart", "v1", timeout=BOOT_S)
+        assert said(incus.run, "v1", "ls /tmp; cat /root/x") == "kept\n"
+        incus("stop", "v1", timeout=BOOT_S)
+        incus("publish", "v1", "--alias=mine", timeout=BOOT_S)
+        incus("launch", "mine", "v2", "--vm", "--target=m2", *KEYS, timeout=BOOT_S)
+        assert said(incus.run, "v2", "hostname; cat /root/x") == "v2\nkept\n"
 
 
 def test_a_macvlan_nic_is_reached_from_the_network(incus_on) -> None:

@@ -129,6 +129,13 @@ async def test_back_to_a_snapshot_with_its_memory(machine, api):
     assert machine.qemu.calls[-1] == "begins anew"
 
 
+async def test_a_copy_knows_which_snapshots_have_a_memory(api):
+    await api("POST", f"{ONE}/snapshots", {"name": "s1", "stateful": True})
+    await change(api, action="stop", force=True)
+    await api("POST", "/1.0/instances", {"name": "v2", "source": {"type": "copy", "source": "v1"}})
+    assert (await api("GET", "/1.0/instances/v2/snapshots/s1"))[1]["stateful"] is True
+
+
 async def test_its_memory_goes_where_it_goes(pair):
     first, second = pair
     for one in pair:

@@ -221,6 +221,8 @@ def next_name(pattern: str, taken: Collection[str], now: datetime) -> str:
 
     check_pattern(pattern)
     text = _DATE.sub(date, pattern or PATTERN_DEFAULT)
+    if text.count("%d") > 1:
+        raise BadRequestError("Snapshot pattern may contain '%d' only once")
     if "%d" not in text and text in taken:
         text += "-%d"
     if "%d" not in text:

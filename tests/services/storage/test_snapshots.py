@@ -253,3 +253,8 @@ async def test_a_volume_is_restored_and_changed_at_once(machine):
 def test_a_time_beyond_the_calendar_is_refused(text: str) -> None:
     with pytest.raises(BadRequestError, match="parsing time"):
         normal_time(text)
+
+
+def test_a_pattern_has_one_number():
+    with pytest.raises(BadRequestError, match="only once"):
+        rules.next_name("x-%d-%d", [], NOW)

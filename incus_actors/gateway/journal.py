@@ -209,15 +209,15 @@ class Journal:
             position = -1  # too old, like any that isn't known
         end = self._end if since is None else 0  #: how many changes there were when we last looked,
         left = 0  #: and how many of them were left for the next time
+        same = position  #: up to here its rights are known to have stayed the same
         while True:
             if left or position < self._floor or self._end - end > LOOK_AT_ONCE:
                 await self._turnstile.enter(viewer.name)
             end, upto = self._end, self._reached
             changes = self._behind(position)
-            if changes is None and viewer.sees_everything:
-                # Read in portions: whether its rights or projects are others since would be known too late.
+            if changes is None and (same := await self._same_until(max(same, position), viewer)) >= 0:
                 changes, upto = self._older(position) or (None, 0)
-            if changes is None or any(_is_decisive(change) and viewer.is_another_after(change) for change in changes):
+            if changes is None or _make_another(changes, viewer):
                 async with self._place(viewer):
                     position, objects = await self._present(wanted, viewer)
                     yield News("reset", position)
@@ -267,6 +267,17 @@ class Journal:
         with self._database.snapshot() as snapshot:
             return kept(snapshot, position)
 
+    async def _same_until(self, position: int, viewer: Viewer) -> int:
+        """Return how far the log is, if the viewer has had its present rights ever since `position`; else -1, as when nobody knows. Older changes
+        are read in portions, so a tenant would be told some before one that says that they were not its own."""
+        while not viewer.sees_everything and position < self._reached:
+            await self._turnstile.enter(viewer.name)
+            found = self._older(position)
+            if found is None or _make_another(found[0], viewer):
+                return -1
+            position = found[1]
+        return position
+
     def _place(self, viewer: Viewer) -> AbstractAsyncContextManager[object]:
         """Return what is to be held while a viewer is told everything there is."""
         if viewer.sees_everything:
@@ -300,6 +311,10 @@ class Journal:
 def _is_decisive(change: Change) -> bool:
     """Return whether it may decide what others see."""
     return change.path.startswith(("certificates/", "projects/"))
+
+
+def _make_another(changes: Iterable[Change], viewer: Viewer) -> bool:
+    return any(_is_decisive(change) and viewer.is_another_after(change) for change in changes)
 
 
 def _size(change: Change) -> int:

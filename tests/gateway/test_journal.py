@@ -254,3 +254,18 @@ async def test_a_tenant_has_only_some_lists_of_everything_in_memory(monkeypatch:
     await unread[0].aclose()
     async with asyncio.timeout(60):
         assert (await waiting).kind == "reset"
+
+
+@pytest.mark.parametrize(
+    ("last", "kinds"), [("instances/a", ["change"] * 3), ("projects/changes-everything", ["reset", "at"])]
+)
+async def test_a_tenant_goes_on_at_a_member_where_nobody_has_watched(monkeypatch, last: str, kinds: list[str]) -> None:
+    """Unless its rights are others since: then not even the first portion is told."""
+    older = {97: change(98), 98: change(99), 99: change(100, last)}
+
+    def kept(_snapshot: Any, position: int) -> tuple[list[Change], int]:
+        return [older[position >> 16]], last_position((position >> 16) + 1)
+
+    monkeypatch.setattr(journals, "kept", kept)
+    watching = journal().follow(last_position(97), "*", Sees("default"))
+    assert [news.kind for news in await told(watching, 1 + len(kinds))] == ["at", *kinds]

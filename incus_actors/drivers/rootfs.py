@@ -7,6 +7,7 @@ or wait at a pipe that somebody has put into the marker's place.
 
 from __future__ import annotations
 
+import asyncio
 import os
 import stat
 from pathlib import Path
@@ -30,7 +31,8 @@ class RootfsOwners:
 
     async def idmapped_mounts(self, directory: Path) -> bool:
         """Return whether the file system of `directory` can be mounted with an id map here; asks once."""
-        found = mounts.holding(directory)
+        # The table of mounts can't be read while the kernel copies it for a container that starts
+        found = await asyncio.to_thread(mounts.holding, directory)
         device = str(directory.stat().st_dev) if found is None else f"{found.device} {found.kind} {found.point}"
         if found is not None and found.kind in _ZFS:
             device = found.kind

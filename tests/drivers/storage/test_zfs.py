@@ -414,7 +414,7 @@ async def test_a_volume_is_deleted_though_another_mount_namespace_has_it(driver,
     volume = VolumeSpec(pool, "c1")
     await driver.create_volume(volume)
     if followed:  # what is left of it becomes a copy
-        await driver.generations.capture(pool, [Subject(volume, "1@1")])
+        await driver.generations.capture(pool, [Subject(volume, "", "1@1")])
     command = ["unshare", "--mount", "sh", "-c", "echo; read end"]
     with subprocess.Popen(command, stdin=subprocess.PIPE, stdout=subprocess.PIPE) as other:
         other.stdout.readline()

@@ -101,6 +101,7 @@ class ZfsStorage(ZfsPools):
                     await unpack(image, path, progress)
                     await run("zfs", "snapshot", f"{work}@{_CLONED}")
                     await self.unmount(work)
+                    self._remove_mountpoint(path)  # another mount namespace may keep it busy until then
                     await tools.when_free("zfs", "rename", work, dataset)
                     await run("zfs", "set", "mountpoint=none", dataset)
         return f"{dataset}@{_CLONED}"

@@ -10,6 +10,7 @@ import time
 from collections.abc import AsyncIterator, Iterator
 from functools import partial
 from pathlib import Path
+from typing import Any
 
 import pytest
 from drivers_kit import mounts_naming, stream
@@ -23,6 +24,7 @@ from incus_actors.drivers.storage import loop
 from incus_actors.drivers.storage.base import ROUND
 from incus_actors.drivers.storage.generations import Subject, part_of
 from incus_actors.drivers.storage.specs import PoolSpec, VolumeSpec
+from incus_actors.drivers.storage.zfs import pools, tools
 from incus_actors.drivers.storage.zfs.driver import ZfsStorage
 from incus_actors.errors import BadRequestError, MemberError
 
@@ -451,3 +453,29 @@ async def test_few_commands_run_while_an_instance_that_moves_stands_still(driver
     assert ran == ["snapshot", "receive", "send", "rename", "mount"]
     assert (moved / "last").read_text() == "words"
     assert run("zfs", "get", "-H", "-o", "value", "canmount", driver.dataset(target)) == "noauto\n"
+
+
+async def test_datasets_are_mounted_one_at_a_time(driver, pool, monkeypatch):
+    """zfs-fuse mixed two of them up, and whoever touched its files waited for ever: a backup and a copy stopped a member."""
+    volume = custom(pool, "v")
+    await driver.create_volume(volume)
+    under_way, seen = [], []
+
+    async def watched(*argv: str, **options: Any) -> str:
+        if argv[1] not in ("clone", "mount"):
+            return await commands.run(*argv, **options)
+        under_way.append(argv)
+        seen.append(len(under_way))
+        try:
+            return await commands.run(*argv, **options)
+        finally:
+            under_way.remove(argv)
+
+    async def look() -> None:
+        async with driver.readable(volume, "") as path:
+            assert path.is_mount()
+
+    for module in (tools, pools):
+        monkeypatch.setattr(module, "run", watched)
+    await asyncio.gather(*(look() for _ in range(6)))
+    assert set(seen) == {1}

@@ -61,7 +61,7 @@ class ZfsStorage(ZfsPools):
         path, dataset = self.volume_path(volume), self.dataset(volume)
         if not await asyncio.to_thread(os.path.ismount, path) and not await tools.mounted(dataset):
             path.mkdir(mode=0o700, exist_ok=True)
-            await run("zfs", "mount", dataset)
+            await tools.mounting("zfs", "mount", dataset)
         return path
 
     async def create_volume(
@@ -302,7 +302,7 @@ class ZfsStorage(ZfsPools):
     async def prepare_place(self, volume: VolumeSpec, dataset: str) -> None:
         """Give a dataset that is still being received the mount point of a volume, without mounting it. Raises DriverError."""
         await run("zfs", "set", "canmount=noauto", dataset)
-        await run("zfs", "set", f"mountpoint={self.volume_path(volume)}", dataset)
+        await tools.mounting("zfs", "set", f"mountpoint={self.volume_path(volume)}", dataset)
 
     async def take_prepared_place(self, volume: VolumeSpec, dataset: str) -> None:
         """Make it the volume. Its instance stands still, and each command that writes waits for the disk: so the snapshots of the passes
@@ -310,7 +310,7 @@ class ZfsStorage(ZfsPools):
         await tools.when_free("zfs", "rename", dataset, self.dataset(volume))
         try:
             self.volume_path(volume).mkdir(mode=0o700, exist_ok=True)
-            await run("zfs", "mount", self.dataset(volume))
+            await tools.mounting("zfs", "mount", self.dataset(volume))
             await self._hold(volume, strict=False)
         except BaseException:
             await self.destroy(self.dataset(volume))

@@ -235,14 +235,14 @@ class ZfsPools(MountedPools):
 
     async def _make(self, dataset: str, path: Path) -> None:
         path.mkdir(mode=0o700, exist_ok=True)
-        await run("zfs", "create", "-o", f"mountpoint={path}", "-o", "canmount=noauto", dataset)
-        await run("zfs", "mount", dataset)
+        await tools.mounting("zfs", "create", "-o", f"mountpoint={path}", "-o", "canmount=noauto", dataset)
+        await tools.mounting("zfs", "mount", dataset)
 
     async def _clone(self, snapshot: str, dataset: str, path: Path) -> None:
         path.mkdir(mode=0o700, exist_ok=True)
-        await run("zfs", "clone", "-o", f"mountpoint={path}", "-o", "canmount=noauto", snapshot, dataset)
+        await tools.mounting("zfs", "clone", "-o", f"mountpoint={path}", "-o", "canmount=noauto", snapshot, dataset)
         if not await tools.mounted(dataset):  # zfs-fuse mounts clones whatever canmount says
-            await run("zfs", "mount", dataset)
+            await tools.mounting("zfs", "mount", dataset)
 
     async def unmount(self, dataset: str) -> None:
         """Unmount a dataset if it is mounted. Raises DriverError."""
@@ -269,7 +269,8 @@ class ZfsPools(MountedPools):
             if path.is_absolute():
                 with contextlib.suppress(OSError):
                     path.mkdir(mode=0o700)
-                await commands.run_quietly("zfs", "mount", dataset)
+                with contextlib.suppress(DriverError):  # the first error is the one that counts
+                    await tools.mounting("zfs", "mount", dataset)
             raise
         if "/deleted/" in origin:  # an image that only waited for its last clone to go
             await commands.run_quietly("zfs", "destroy", "-r", origin.partition("@")[0])
@@ -285,9 +286,9 @@ class ZfsPools(MountedPools):
         if new != dataset:
             await tools.when_free("zfs", "rename", dataset, new)
         path.mkdir(mode=0o700, exist_ok=True)
-        await run("zfs", "set", f"mountpoint={path}", new)
+        await tools.mounting("zfs", "set", f"mountpoint={path}", new)
         if not await tools.mounted(new):
-            await run("zfs", "mount", new)
+            await tools.mounting("zfs", "mount", new)
         if old_path != path and old_path.is_absolute():
             self._remove_mountpoint(old_path)
 

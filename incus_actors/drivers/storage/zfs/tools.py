@@ -6,6 +6,8 @@ Owns the parsers and the patience with a busy dataset. Called by driver.py. Only
 from __future__ import annotations
 
 import asyncio
+import fcntl
+import os
 import re
 import subprocess
 from pathlib import Path
@@ -20,6 +22,8 @@ PART = re.compile(r"[A-Za-z0-9_.: -]+")
 ANSWER_S = 2.0  #: a daemon starts without ZFS rather than wait longer for it
 BUSY_TRIES = 20
 BUSY_S = 0.1
+TURN_S = 0.01
+_MOUNTING = Path("/run/incus-actors/zfs-mounting.lock")
 
 
 def problem() -> str:
@@ -71,11 +75,25 @@ async def if_there(*argv: str) -> None:
             raise
 
 
+async def mounting(*argv: str) -> None:
+    """Run a command that may mount a dataset, one at a time on this host: zfs-fuse mixes up two that come together, and from then on
+    whoever touches any of its files waits for ever. Raises DriverError, OSError."""
+    _MOUNTING.parent.mkdir(exist_ok=True)
+    with os.fdopen(os.open(_MOUNTING, os.O_RDONLY | os.O_CREAT | os.O_CLOEXEC, 0o600)) as turn:
+        while True:
+            try:
+                fcntl.flock(turn, fcntl.LOCK_EX | fcntl.LOCK_NB)
+                break
+            except BlockingIOError:
+                await asyncio.sleep(TURN_S)
+        await run(*argv)
+
+
 async def when_free(*argv: str) -> None:
     """Run a command on an unmounted dataset or pool; with zfs-fuse it stays busy for a moment. Raises DriverError."""
     for _ in range(BUSY_TRIES):
         try:
-            await run(*argv)
+            await (mounting if argv[1] in ("rename", "rollback") else run)(*argv)  # these mount again
         except CommandError as error:
             if "busy" not in error.stderr:
                 raise

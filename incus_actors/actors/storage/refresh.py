@@ -9,7 +9,7 @@ from __future__ import annotations
 from incus_actors.actors.storage.messages import RefreshVolume, UndoRefresh
 from incus_actors.drivers.storage.backup_trees import check_tree
 from incus_actors.drivers.storage.base import MOMENT, StorageDriver
-from incus_actors.drivers.storage.sizes import own_size
+from incus_actors.drivers.storage.sizes import check_beside, own_size
 
 
 async def refresh(driver: StorageDriver, wish: RefreshVolume) -> None:
@@ -20,6 +20,8 @@ async def refresh(driver: StorageDriver, wish: RefreshVolume) -> None:
     for snapshot in (*wish.snapshots, ""):
         await wish.bring(snapshot, path)
         await check_tree(volume, path)
+        if volume.kind == "virtual-machine":
+            await check_beside(path, volume.config)
         if volume.is_disk and (size := own_size(volume)):
             await driver.resize_volume(volume, size)  # raises if what has come is larger
         if snapshot:

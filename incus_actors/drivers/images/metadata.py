@@ -20,6 +20,7 @@ from incus_actors.drivers.storage.specs import NOTES
 from incus_actors.errors import BadRequestError, MemberError, NotFoundError
 
 BYTES_MAX = 1 << 20
+TEMPLATES_MAX = 48  #: no quota counts those of a virtual machine
 STRINGS_MAX = 4000  #: names and values
 _NAME = re.compile(r"[^/\0\n]{1,200}")
 
@@ -109,10 +110,12 @@ def read_template(volume: Path, name: str) -> bytes:
 
 
 def write_template(volume: Path, name: str, content: bytes) -> None:
-    """Make or replace one. Raises MemberError, BadRequestError if it is too large."""
+    """Make or replace one. Raises MemberError, BadRequestError if it is too large, or one too many."""
     path = _template(volume, name)
     if len(content) > BYTES_MAX:
         raise BadRequestError(f"A template may have {BYTES_MAX >> 20} MiB at most")
+    if not path.exists() and len(template_names(volume)) >= TEMPLATES_MAX:
+        raise BadRequestError(f"An instance may have {TEMPLATES_MAX} templates at most")
     path.parent.mkdir(mode=0o711, exist_ok=True)
     write_plain(path, content)
 

@@ -26,6 +26,7 @@ from incus_actors.drivers.images.base import ImageFiles
 from incus_actors.drivers.images.files import INCOMING
 from incus_actors.drivers.images.metadata import remove_notes
 from incus_actors.drivers.storage.base import DISK_FILE
+from incus_actors.drivers.storage.sizes import check_beside
 from incus_actors.drivers.templates import mark
 
 _REPORT_EVERY_S = 0.1
@@ -52,6 +53,7 @@ async def unpack(image: ImageFiles, target: Path, progress: Progress | None) -> 
     packed = target / PACKED_DISK
     if image.rootfs_format == "qcow2" and image.rootfs_file is not None:
         await disk_of(image.rootfs_file, target, progress)
+        await check_beside(target, {})
         _close(target)
         return
     if packed.is_file() and not packed.is_symlink():
@@ -59,6 +61,7 @@ async def unpack(image: ImageFiles, target: Path, progress: Progress | None) -> 
             raise DriverError("A disk is made of a whole image only: its header has not been checked yet")
         await disk_of(packed, target, progress)
         packed.unlink()
+        await check_beside(target, {})
         _close(target)
         return
     rootfs = target / "rootfs"

@@ -15,6 +15,7 @@ from typing import Any, Final
 from incus_actors.drivers import commands
 from incus_actors.drivers.base import DriverError, InstanceSpec
 from incus_actors.drivers.child import Child, helper_argv
+from incus_actors.drivers.lxc.disks import is_there
 from incus_actors.drivers.qemu import vsock
 from incus_actors.drivers.qemu.disks import directories, serial
 from incus_actors.model.config_values import is_true
@@ -22,6 +23,7 @@ from incus_actors.model.config_values import is_true
 #: Debian 12 has it beside QEMU, later ones in a package of its own.
 VIRTIOFSD: Final = ("/usr/lib/qemu/virtiofsd", "/usr/libexec/virtiofsd")
 FIRST_S: Final = 60.0  #: QEMU connects right after its start, or never
+_FD: Final = "\0"  #: can be in no path that a tenant gives
 TPM_DIRECTORY: Final = "tpm"  #: in the volume, so that snapshots and copies have it
 
 
@@ -30,6 +32,8 @@ async def begin(spec: InstanceSpec, run: Path, *, kernel_vsock: bool) -> list[Ch
     found: list[Child] = []
     try:
         for name, device in directories(spec).items():
+            if not await is_there(device):
+                raise DriverError(f'Failed to start device "{name}": its source is missing')
             found.append(_listening(run / f"{serial(name)}.sock", _server(name, device)))
         if any(device.get("type") == "tpm" for device in spec.devices.values()):
             found.append(_listening(run / "tpm.sock", _tpm(spec)))
@@ -48,12 +52,12 @@ def end(companions: list[Child]) -> None:
 
 
 def _listening(place: Path, argv: list[str]) -> Child:
-    """Start a program that finds a listening socket as the descriptor that FD in its arguments stands for."""
+    """Start a program that finds a listening socket as the descriptor that _FD in its arguments stands for."""
     with socket.socket(socket.AF_UNIX) as link:
         link.bind(str(place))
         link.listen(1)
-        argv = helper_argv("called_helper", str(FIRST_S), "{FD}", *argv)
-        return Child([word.replace("{FD}", str(link.fileno())) for word in argv], pass_fds=(link.fileno(),))
+        argv = helper_argv("called_helper", str(FIRST_S), _FD, *argv)
+        return Child([word.replace(_FD, str(link.fileno())) for word in argv], pass_fds=(link.fileno(),))
 
 
 def _server(name: str, device: Mapping[str, str]) -> list[str]:
@@ -64,13 +68,13 @@ def _server(name: str, device: Mapping[str, str]) -> list[str]:
     where = (root, source[len(root) :]) if root else ("", source)
     mode = "ro" if is_true(device.get("readonly")) else "rw"
     deep = "deep" if is_true(device.get("recursive")) else "flat"
-    return helper_argv("share_helper", *where, mode, deep, program, "{FD}")
+    return helper_argv("share_helper", *where, mode, deep, program, _FD)
 
 
 def _tpm(spec: InstanceSpec) -> list[str]:
     state = spec.volume_dir / TPM_DIRECTORY
     state.mkdir(mode=0o700, exist_ok=True)
-    control = ("--ctrl", "type=unixio,fd={FD}", "--terminate")
+    control = ("--ctrl", f"type=unixio,fd={_FD}", "--terminate")
     within = commands.Within(writes=(state,))
     return commands.program(("swtpm", "socket", "--tpm2", "--tpmstate", f"dir={state}", *control), within)
 

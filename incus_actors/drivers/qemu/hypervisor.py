@@ -83,11 +83,11 @@ class Hypervisor:
         if self._threads is None:
             self._threads = ThreadPoolExecutor(_THREADS, "libvirt")
         future = asyncio.get_running_loop().run_in_executor(self._threads, work)
+        future.add_done_callback(lambda done: done.cancelled() or done.exception())  # who asked may be gone by then
         try:
             async with asyncio.timeout(timeout_s):
                 return await asyncio.shield(future)
         except TimeoutError:
-            future.add_done_callback(lambda done: done.cancelled() or done.exception())
             log.error("libvirtd does not answer: ending it; machines go on")
             self._signal(signal.SIGKILL)
             raise DriverError(f"libvirtd did not answer within {timeout_s:.0f} s") from None

@@ -26,7 +26,7 @@ from incus_actors.drivers.storage.base import BACKUP, DISK_FILE, RAW, TAR, backu
 from incus_actors.drivers.storage.path_receiver import PathReceiver
 from incus_actors.drivers.storage.path_trees import PathTrees
 from incus_actors.drivers.storage.raw_stream import read_disk, write_disk
-from incus_actors.drivers.storage.sizes import enlarge, own_size, too_much, wanted_size
+from incus_actors.drivers.storage.sizes import check_beside, enlarge, own_size, too_much, wanted_size
 from incus_actors.drivers.storage.specs import PoolSpec, Usage, VolumeSpec
 from incus_actors.errors import BadRequestError
 
@@ -172,6 +172,8 @@ class PathStorage(PathTrees):
     async def hold(self, volume: VolumeSpec, tree: Path, *, strict: bool) -> None:
         """Give a tree that a volume was made of the size of that. `strict`: raise MemberError if there is more in it already."""
         if volume.is_disk:
+            if strict:
+                await check_beside(tree, volume.config)
             disk = tree / DISK_FILE
             enlarge(volume, disk, max(own_size(volume), 0 if strict else disk.stat().st_size))
             await self.limit(volume.pool, tree, 0)  # its `room` would stay when the disk is made larger

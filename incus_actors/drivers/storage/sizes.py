@@ -8,15 +8,20 @@ from __future__ import annotations
 import asyncio
 import os
 import stat
+from collections.abc import Mapping
 from pathlib import Path
 from typing import Final
 
+from incus_actors.domain.disk_devices import state_bytes
 from incus_actors.drivers.base import DriverError
-from incus_actors.drivers.storage.base import BLOCK_SIZE_DEFAULT
+from incus_actors.drivers.storage.base import BLOCK_SIZE_DEFAULT, DISK_FILE
 from incus_actors.drivers.storage.specs import Usage, VolumeSpec
 from incus_actors.errors import BadRequestError, MemberError
 from incus_actors.model.config_values import parse_size
 
+#: What a machine has beside its disk and its memory: variables of the firmware, TPM, templates.
+BESIDE_BYTES_MAX: Final = 64 << 20
+_ENTRY_BYTES: Final = 4 << 10
 CANNOT_SHRINK: Final = "Block volumes cannot be shrunk: Cannot be shrunk"
 
 
@@ -44,6 +49,26 @@ def enlarge(volume: VolumeSpec, disk: Path, size: int) -> None:
         os.truncate(disk, size)
     except OSError as error:
         raise DriverError(f"Failed to resize volume {volume.label}: {error.strerror}") from error
+
+
+async def check_beside(tree: Path, config: Mapping[str, str]) -> None:
+    """Raise MemberError if more has come beside a disk than `size.state` of its volume's `config` leaves room for: no quota counts that."""
+    await asyncio.to_thread(_check_beside, tree, state_bytes(config) + BESIDE_BYTES_MAX)
+
+
+def _check_beside(tree: Path, most: int) -> None:
+    left, directories = most, [str(tree)]
+    while directories:
+        with os.scandir(directories.pop()) as entries:
+            for entry in entries:
+                if entry.is_dir(follow_symlinks=False):
+                    directories.append(entry.path)
+                if entry.path != str(tree / DISK_FILE):
+                    left -= entry.stat(follow_symlinks=False).st_size + _ENTRY_BYTES
+                if left < 0:
+                    raise MemberError(
+                        f"More than {most >> 20} MiB have come beside the disk", remedy='give it a larger "size.state"'
+                    )
 
 
 async def disk_usage(disk: Path) -> Usage | None:

@@ -18,6 +18,7 @@ from incus_actors.drivers import commands
 from incus_actors.drivers.base import DriverError, ProgressReport
 from incus_actors.drivers.images.base import ImageFiles
 from incus_actors.drivers.images.files import ImageFileStore
+from incus_actors.drivers.images.metadata import TEMPLATES_MAX, write_template
 from incus_actors.drivers.storage.base import DISK_FILE
 from incus_actors.drivers.storage.dir import DirStorage
 from incus_actors.drivers.storage.specs import PoolSpec, VolumeSpec
@@ -251,6 +252,32 @@ async def test_the_disk_of_a_machine_that_comes_among_files_is_no_larger_either(
         await refresh(storage, RefreshVolume(machine, (), bring))
     await undo_refresh(storage, UndoRefresh(machine, ()))
     assert storage.disk_path(machine).stat().st_size == 8 << 20
+
+
+async def test_what_comes_beside_the_disk_of_a_machine_has_an_end(storage: DirStorage) -> None:
+    machine = VolumeSpec(POOL, "m", kind="virtual-machine", config={"size": "8MiB", "size.state": "1MiB"})
+    source = await storage.create_volume(machine)
+
+    async def bring(_snapshot: str, path: Path) -> None:
+        (path / "templates").mkdir(exist_ok=True)
+        (path / "templates/large").touch()
+        os.truncate(path / "templates/large", 80 << 20)
+
+    with pytest.raises(MemberError, match="More than 65 MiB have come beside the disk"):
+        await refresh(storage, RefreshVolume(machine, (), bring))
+    await bring("", source)
+    async with storage.receiver(replace(machine, name="copy"), "tar") as receiver:
+        await receiver.receive("", storage.send(machine, "", "tar"))
+        with pytest.raises(MemberError, match="beside the disk"):
+            await receiver.keep()
+
+
+def test_templates_have_an_end(tmp_path: Path) -> None:
+    for number in range(TEMPLATES_MAX):
+        write_template(tmp_path, f"t{number}", b"")
+    write_template(tmp_path, "t0", b"another")
+    with pytest.raises(BadRequestError, match="templates at most"):
+        write_template(tmp_path, "more", b"")
 
 
 def test_names_are_kept_apart_and_inside(storage: DirStorage) -> None:

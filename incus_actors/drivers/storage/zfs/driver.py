@@ -25,7 +25,7 @@ from incus_actors.drivers.storage.base import BACKUP, DISK_FILE, RAW, ROUND, TAR
 from incus_actors.drivers.storage.generations import Generations
 from incus_actors.drivers.storage.path_storage import fit, take_tree, tar_of
 from incus_actors.drivers.storage.raw_stream import read_disk, write_disk
-from incus_actors.drivers.storage.sizes import enlarge, own_size, wanted_size
+from incus_actors.drivers.storage.sizes import check_beside, enlarge, own_size, wanted_size
 from incus_actors.drivers.storage.specs import PoolSpec, Usage, VolumeSpec
 from incus_actors.drivers.storage.zfs import tools
 from incus_actors.drivers.storage.zfs.generations import ZfsGenerations
@@ -222,6 +222,8 @@ class ZfsStorage(ZfsPools):
 
     async def _hold(self, volume: VolumeSpec, *, strict: bool) -> None:
         """Give a volume that was made of something else its size. `strict`: raise MemberError if a disk has more."""
+        if strict and volume.is_disk:
+            await check_beside(await self.activate_volume(volume), volume.config)
         if size := own_size(volume):
             await self.resize_volume(volume, size if strict else max(size, await self.size_min(volume, "")))
 

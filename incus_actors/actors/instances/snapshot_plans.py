@@ -220,8 +220,10 @@ class SnapshotPlans:
         return wish.rows(record)
 
     async def _undo_refresh(self, work: Work) -> None:
-        volume = self._host.volume_of(self._host.record(work.subject_id))
-        await self._ask(UndoRefresh(volume, added(work)))
+        """A snapshot with a row is not its own: somebody has taken that name just before it began."""
+        record = self._host.record(work.subject_id)
+        others = {one.name for one in queries.snapshots(self._host.database(), [record.id]).get(record.id, [])}
+        await self._ask(UndoRefresh(self._host.volume_of(record), [name for name in added(work) if name not in others]))
 
 
 def restored_config(record: InstanceRecord, found: InstanceSnapshotRow) -> dict[str, str]:

@@ -133,7 +133,10 @@ class VolumePlans:
         return wish.rows
 
     async def _undo_refresh(self, work: Work) -> None:
-        await self._ask(UndoRefresh(self._volume(work)[1], added(work)))
+        """A snapshot with a row is not its own: somebody has taken that name just before it began."""
+        row, volume = self._volume(work)
+        others = {one.name for one in queries.snapshots(self._host.database(), [row.id]).get(row.id, [])}
+        await self._ask(UndoRefresh(volume, [name for name in added(work) if name not in others]))
 
     # --- snapshots ------------------------------------------------------------------------------------------
 

@@ -337,3 +337,23 @@ async def test_a_refresh_brings_what_has_changed(machine):
     await machine.volumes.snapshots.create(at("v1"), SnapshotsPost(name="s4"))
     assert await refresh(volume_only=True)
     assert machine.volumes.snapshots.names(at("v2", "other")) == ["s2", "s3"]
+
+
+async def test_a_refresh_that_fails_keeps_a_snapshot_that_has_taken_one_of_its_names(machine, monkeypatch):
+    """Its row stayed, and its files were removed."""
+    await copy(machine, "v2", "other")
+    await machine.volumes.snapshots.create(at("v1"), SnapshotsPost(name="s3"))
+    tools = machine.volumes.snapshots._tools
+    commit = tools.commit
+
+    async def overtaken(*given):
+        monkeypatch.undo()
+        await machine.volumes.snapshots.create(at("v2", "other"), SnapshotsPost(name="s3"))
+        return await commit(*given)
+
+    monkeypatch.setattr(tools, "commit", overtaken)
+    post = VolumesPost(name="v2", source=VolumeSource(name="v1", type="copy", pool="local", refresh=True))
+    with pytest.raises(MemberError, match="s3"):
+        await machine.volumes.copies.refresh("other", "default", post, ignore)
+    assert machine.volumes.snapshots.names(at("v2", "other")) == ["s1", "s2", "s3"]
+    assert files(machine, "other/custom-snapshots/default_v2") == ["s1", "s2", "s3"]

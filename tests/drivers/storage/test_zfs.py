@@ -479,3 +479,13 @@ async def test_datasets_are_mounted_one_at_a_time(driver, pool, monkeypatch):
         monkeypatch.setattr(module, "run", watched)
     await asyncio.gather(*(look() for _ in range(6)))
     assert set(seen) == {1}
+
+
+async def test_a_volume_is_not_renamed_under_its_reader(driver, pool):
+    volume = custom(pool, "v")
+    (await driver.create_volume(volume) / "f").touch()
+    async with driver.readable(volume, "") as path:
+        with pytest.raises(DriverError, match="is being copied"):
+            await driver.rename_volume(volume, custom(pool, "w"))
+        assert (path / "f").exists()
+    await driver.rename_volume(volume, custom(pool, "w"))

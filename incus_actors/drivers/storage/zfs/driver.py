@@ -44,6 +44,8 @@ class ZfsStorage(ZfsPools):
         super().__init__(directory)
         self._generations = ZfsGenerations(self)
         self.generations: Generations | None = self._generations
+        self._read: list[str] = []  #: datasets, once for each reader
+        self._renamed: set[str] = set()  #: just now
 
     async def reconcile(self, pool: PoolSpec) -> list[str]:
         """At start: remove unfinished work; return a line for each thing removed."""
@@ -118,9 +120,16 @@ class ZfsStorage(ZfsPools):
         """Rename within the pool, snapshots too. Raises DriverError if the new name is taken."""
         if await tools.exists(self.dataset(new)):
             raise DriverError(f'Volume "{new.name}" already exists in storage pool "{new.pool.name}"')
-        if new.kind == "custom":  # it may be what a dead server had written: no copy is to be made of that
-            await self._forget_generations(self.dataset(volume))
-        await self._move(self.dataset(volume), self.dataset(new), self.volume_path(new))
+        dataset = self.dataset(volume)
+        if dataset in self._read:  # ZFS would unmount the clone under its reader, who might find an empty directory
+            raise DriverError(f"Volume {volume.label} is being copied or backed up", remedy="rename it afterwards")
+        self._renamed.add(dataset)
+        try:
+            if new.kind == "custom":  # it may be what a dead server had written: no copy is to be made of that
+                await self._forget_generations(dataset)
+            await self._move(dataset, self.dataset(new), self.volume_path(new))
+        finally:
+            self._renamed.discard(dataset)
 
     async def _forget_generations(self, dataset: str) -> None:
         for name in await tools.snapshots_of(dataset):
@@ -242,16 +251,19 @@ class ZfsStorage(ZfsPools):
     async def _frozen(self, volume: VolumeSpec, snapshot: str) -> AsyncIterator[str]:
         """Yield the full name of a snapshot: the one that is named, or one of this moment."""
         dataset = self.dataset(volume)
-        if snapshot:
-            self._check_snapshot(snapshot)
-            yield f"{dataset}@{_SNAPSHOT}{snapshot}"
-            return
-        name = f"{dataset}@sending-{uuid.uuid4().hex}"
-        await run("zfs", "snapshot", name)
-        try:
+        if dataset in self._renamed:
+            raise DriverError(f"Volume {volume.label} is being renamed")
+        async with contextlib.AsyncExitStack() as afterwards:
+            self._read.append(dataset)
+            afterwards.callback(self._read.remove, dataset)
+            if snapshot:
+                self._check_snapshot(snapshot)
+                yield f"{dataset}@{_SNAPSHOT}{snapshot}"
+                return
+            name = f"{dataset}@sending-{uuid.uuid4().hex}"
+            await run("zfs", "snapshot", name)
+            afterwards.push_async_callback(run, "zfs", "destroy", name)
             yield name
-        finally:
-            await run("zfs", "destroy", name)
 
     @contextlib.asynccontextmanager
     async def readable(self, volume: VolumeSpec, snapshot: str) -> AsyncIterator[Path]:

@@ -51,7 +51,8 @@ async def pack(volume: Path, metadata: Mapping[str, Any], algorithm: str, beside
             convert = ("qemu-img", "convert", "-f", "raw", "-O", "qcow2", "-c", str(disk), str(work / PACKED_DISK))
             within = Within((work,), (disk,), patient=True)
             await while_room(commands.run(*convert, timeout_s=DISK_S, within=within), work)
-            command += [f"--directory={work}", "metadata.yaml", PACKED_DISK, f"--directory={volume}", *templates]
+            command += [f"--directory={work}", "metadata.yaml", PACKED_DISK]
+            command += [f"--directory={volume}", *templates] if templates else []  # tar refuses one without files
         else:
             command += await _owner_maps(volume, work)
             command += [f"--directory={work}", "metadata.yaml", f"--directory={volume}", *templates, "rootfs"]

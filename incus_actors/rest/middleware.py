@@ -340,6 +340,8 @@ async def envelope(request: web.Request, handler: Handler) -> web.StreamResponse
     except Exception as failure:
         if isinstance(failure, ConnectionResetError):
             raise  # the client left in the middle: nobody is there to read an answer
+        if isinstance(failure, ConnectionError) and request.transport is None:  # or has read nothing for too long
+            raise ConnectionResetError("the client is gone") from failure
         if STARTED in request:
             unforeseen = None if isinstance(failure, ApiError) else failure
             _log.warning("%s %s broke off: %s", request.method, request.path, failure, exc_info=unforeseen)

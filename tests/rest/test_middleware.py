@@ -18,6 +18,7 @@ from gateway_kit import TestMember, client_pair, running_member, whoami
 from incus_actors.errors import BadRequestError, ConflictError
 from incus_actors.rest.http import RouteSpec, check_etag, created, decode_json, etag_of, read_json, sync
 from incus_actors.security.tls import client_context
+from incus_actors.tasks import let_others
 
 
 class Thing(msgspec.Struct):
@@ -56,7 +57,16 @@ async def break_off(request: web.Request) -> web.StreamResponse:
     raise ConflictError("Something went wrong")
 
 
+async def lose_client(request: web.Request) -> web.StreamResponse:
+    await web.StreamResponse().prepare(request)
+    assert request.transport is not None
+    request.transport.abort()
+    await let_others()
+    raise ConnectionError("Connection lost")  # as aiohttp does when the kernel gives a silent client up
+
+
 ROUTES = [
+    RouteSpec("GET", "/1.0/lost", lose_client),
     RouteSpec("GET", "/1.0/half", break_off),
     RouteSpec("GET", "/1.0", whoami, access="untrusted", consistency="fallback"),
     RouteSpec("POST", "/1.0/certificates", whoami, access="untrusted"),
@@ -390,6 +400,14 @@ async def test_an_error_after_the_answer_began_breaks_the_connection(member: Tes
         with pytest.raises(aiohttp.ClientError):
             async with session.get("/1.0/half") as response:
                 assert b"error" not in await response.read()
+
+
+async def test_a_client_that_is_gone_leaves_no_traceback(member: TestMember, caplog: pytest.LogCaptureFixture) -> None:
+    async with member.unix_session() as session:
+        with pytest.raises(aiohttp.ClientError):
+            await (await session.get("/1.0/lost")).read()
+    assert (await ask(member.unix_session(), "GET", "/1.0/things"))[0] == 200
+    assert "broke off" not in caplog.text
 
 
 # -- robustness -------------------------------------------------------------------------------------------------------

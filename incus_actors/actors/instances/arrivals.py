@@ -9,7 +9,7 @@ from __future__ import annotations
 import asyncio
 import logging
 from collections.abc import AsyncGenerator, AsyncIterator, Callable, Sequence
-from contextlib import AbstractAsyncContextManager, aclosing, asynccontextmanager
+from contextlib import AbstractAsyncContextManager, asynccontextmanager
 from typing import Final
 
 import msgspec
@@ -29,7 +29,7 @@ from incus_actors.consensus.commit import DuplicateError
 from incus_actors.domain.instances import root_disk
 from incus_actors.drivers.storage.base import CHANGES, ROUND
 from incus_actors.drivers.storage.specs import VolumeSpec
-from incus_actors.drivers.storage.volume_frames import Unpacking
+from incus_actors.drivers.storage.volume_frames import Unpacking, lent
 from incus_actors.errors import ApiError, ConflictError, MemberError, NotFoundError
 from incus_actors.state.queries import instances as queries
 from incus_actors.state.queries import plans as plan_queries
@@ -308,7 +308,7 @@ class ArrivalsActor(Actor):
             async with self._fetch(message.member_id, message.departure, forms) as chunks:
                 yield chunks
             return
-        async with aclosing(self._host.departures[message.departure].stream(forms)) as chunks:
+        async with lent(self._host.departures[message.departure].stream(forms)) as chunks:
             yield chunks
 
     async def _landed(self, message: Landed) -> str:

@@ -6,9 +6,10 @@ stream that broke off is never taken for a whole one. Used by the services and t
 
 from __future__ import annotations
 
+import asyncio
 import json
 from collections.abc import AsyncGenerator, AsyncIterator, Callable, Sequence
-from contextlib import aclosing
+from contextlib import aclosing, asynccontextmanager
 
 from msgspec import Struct
 
@@ -48,6 +49,27 @@ async def pack(head: Head, open_item: Open) -> AsyncGenerator[bytes, None]:
         yield bytes(4)
         before = item
     yield _END
+
+
+@asynccontextmanager
+async def lent(frames: AsyncGenerator[bytes, None]) -> AsyncIterator[AsyncIterator[bytes]]:
+    """Yield a stream for another task to read, and close it at the end, when that task has left it: one that is cancelled together with
+    us is still in it for a while."""
+    reading = asyncio.Lock()
+
+    async def read() -> AsyncIterator[bytes]:
+        while True:
+            async with reading:
+                frame = await anext(frames, None)
+            if frame is None:
+                return
+            yield frame
+
+    try:
+        yield read()
+    finally:
+        async with reading:
+            await frames.aclose()
 
 
 async def with_reason(frames: AsyncGenerator[bytes, None]) -> AsyncGenerator[bytes, None]:

@@ -16,7 +16,7 @@ from msgspec import Struct
 from incus_actors.actors.instances.disks import still
 from incus_actors.drivers.rsync import Wire
 from incus_actors.drivers.storage.base import RAW, TAR, choose_form
-from incus_actors.drivers.storage.volume_frames import Head, pack
+from incus_actors.drivers.storage.volume_frames import Head, lent, pack
 from incus_actors.errors import NotFoundError
 from incus_actors.model.config_values import parse_size
 from incus_actors.services.storage.volume_tools import NOT_FOUND, VolumeTools
@@ -97,7 +97,7 @@ class VolumeSender:
     @asynccontextmanager
     async def local(self, request: StreamRequest) -> AsyncIterator[AsyncIterator[bytes]]:
         """Yield the stream for a pool of this member."""
-        async with aclosing(self.open(request)) as chunks:
+        async with lent(self.open(request)) as chunks:
             yield chunks
 
 

@@ -2,12 +2,15 @@
 
 from __future__ import annotations
 
+import asyncio
+
 import pytest
 from drivers_kit import stream
 
 from incus_actors.drivers.base import DriverError
-from incus_actors.drivers.storage.volume_frames import Head, Unpacking, pack, with_reason
+from incus_actors.drivers.storage.volume_frames import Head, Unpacking, lent, pack, with_reason
 from incus_actors.errors import MemberError
+from incus_actors.tasks import let_others, spawn
 
 CONTENT = {"s1": b"one" * 1000, "s2": b"", "": b"\xff\xff\xff\xffend." * 5}
 
@@ -114,3 +117,26 @@ async def test_why_the_source_failed_is_in_its_stream():
     assert await anext(pieces) == b"some"
     with pytest.raises(DriverError, match=r"^The source failed: the disk is gone$"):
         await anext(pieces)
+
+
+async def test_a_stream_is_closed_when_its_reader_has_left_it():
+    """A cancelled copy ended with "asynchronous generator is already running"."""
+    inside, tidied = asyncio.Event(), []
+
+    async def frames():
+        try:
+            inside.set()
+            await asyncio.Event().wait()
+            yield b""
+        finally:
+            await let_others()
+            tidied.append(True)
+
+    async def read(chunks):
+        await anext(chunks)
+
+    async with lent(frames()) as chunks:
+        reader = spawn(read(chunks), name="reader")
+        await inside.wait()
+        reader.cancel()
+    assert tidied

@@ -14,6 +14,7 @@ Config = dict[str, str]
 Devices = dict[str, dict[str, str]]
 
 UserId = Annotated[int, msgspec.Meta(ge=0, lt=2**32)]
+Int64 = Annotated[int, msgspec.Meta(ge=-(2**63), le=2**63 - 1)]  #: no more is taken by Incus, nor goes to other members
 
 ZERO_TIME = "0001-01-01T00:00:00Z"
 NEVER_USED = "1970-01-01T00:00:00Z"  #: Incus shows this for an instance that was never started
@@ -139,7 +140,7 @@ class InstanceSource(msgspec.Struct, kw_only=True):
     project: str = ""
     operation: str = ""
     secrets: dict[str, str] = {}
-    asked: int = 0  #: between members: who was asked for an image of another server, and so asks that server
+    asked: Int64 = 0  #: between members: who was asked for an image of another server, and so asks that server
 
 
 class InstanceSnapshotsPost(msgspec.Struct, kw_only=True):
@@ -249,7 +250,7 @@ class InstanceStatePut(msgspec.Struct, kw_only=True):
     """`PUT …/state`. `timeout` in seconds, -1 the default."""
 
     action: str = ""
-    timeout: int = -1
+    timeout: Int64 = -1
     force: bool = False
     stateful: bool = False
 
@@ -263,8 +264,8 @@ class InstancesPut(msgspec.Struct, kw_only=True):
 class InstanceConsolePost(msgspec.Struct, kw_only=True):
     """`POST …/console`. Width and height in characters."""
 
-    width: int = 0
-    height: int = 0
+    width: Int64 = 0
+    height: Int64 = 0
     type: str = ""
     force: bool = False
 
@@ -278,8 +279,8 @@ class InstanceExecPost(
     wait_for_websocket: bool = False
     interactive: bool = False
     environment: dict[str, str] = {}
-    width: int = 0
-    height: int = 0
+    width: Int64 = 0
+    height: Int64 = 0
     record_output: bool = False
     user: UserId = 0
     group: UserId = 0

@@ -197,6 +197,11 @@ async def test_logs(api, machine):
     assert (await api("GET", "/1.0/instances/c1/logs/qemu.log"))[0] == 404
 
 
+async def test_a_timeout_of_more_than_64_bits_is_refused(api):
+    """It could not be sent to the other members."""
+    assert (await api("PUT", "/1.0/instances", {"state": {"action": "start", "timeout": 2**64}}))[0] == 400
+
+
 async def test_a_backup_that_is_not_there(api, machine):
     assert await api("DELETE", "/1.0/instances/c1/backups/b") == (404, MISSING.format("c1"))
     await machine.create()

@@ -232,6 +232,15 @@ class Chain(Struct, eq=False):
         """Return what a member is to keep of what it has; all else may go."""
         return sorted(self.followers[member].has & self._wanted())
 
+    def let_go(self, member: int) -> list[str]:
+        """Return `kept_by`, which the member is about to be told. A snapshot that it may remove no longer counts as there: one that is only
+        being renamed is wanted again a moment later."""
+        follower, keep = self.followers[member], self.kept_by(member)
+        gone = {name for name in follower.has.difference(keep) if not newest([name])}
+        follower.has -= gone
+        self._needs = {name: needs - gone for name, needs in self._needs.items()}
+        return keep
+
     def surplus(self) -> list[str]:
         """Return what nobody needs here any more."""
         return sorted(self.own - self._wanted())

@@ -68,6 +68,20 @@ def test_only_differences_travel_and_nothing_while_nothing_changes() -> None:
     assert (one.kept_by(2), one.surplus()) == ([second], [first])
 
 
+def test_a_snapshot_that_a_copy_was_told_to_remove_is_sent_again() -> None:
+    """While it is renamed it is not wanted. It was believed to be there afterwards, and a move to that copy lost it."""
+    one, kept = chain(m2="current"), snapshot_name(KEY, 1, "2026-12-20T11:00:00Z")
+    one.snapshots = {"s": kept}
+    capture(one, 0)
+    send(one, 2)
+    one.snapshots = {}
+    capture(one, 1)
+    assert kept not in one.let_go(2)
+    send(one, 2)
+    one.snapshots = {"t": kept}
+    assert [part.name for part in send(one, 2)] == [kept]
+
+
 def test_two_copies_always_have_a_generation_in_common() -> None:
     one = chain(m2="current", m3="current")
     common = capture(one, 0)

@@ -382,7 +382,7 @@ class CopySender:
         sending = sending or Sending(pool, generations, member)
         for kept, parts in together:
             chain = kept.chain
-            keep = chain.kept_by(member)
+            keep = chain.let_go(member)
             chain.followers[member].sending, kept.bytes = parts, 0
             for part in parts:
                 wanted.append(Wanted(kept.record.id, chain.epoch, part.name, part.before, keep))

@@ -308,7 +308,10 @@ class ArrivalsActor(Actor):
             async with self._fetch(message.member_id, message.departure, forms) as chunks:
                 yield chunks
             return
-        async with lent(self._host.departures[message.departure].stream(forms)) as chunks:
+        departure = self._host.departures.get(message.departure)
+        if departure is None:  # it was cancelled meanwhile
+            raise ConflictError("The instance is not on its way any more")
+        async with lent(departure.stream(forms)) as chunks:
             yield chunks
 
     async def _landed(self, message: Landed) -> str:

@@ -73,13 +73,13 @@ async def lent(frames: AsyncGenerator[bytes, None]) -> AsyncIterator[AsyncIterat
 
 
 async def with_reason(frames: AsyncGenerator[bytes, None]) -> AsyncGenerator[bytes, None]:
-    """Yield what `pack` does, for a reader that can't see our exceptions: an ApiError after the head ends the stream with its text."""
+    """Yield what `pack` does, for a reader that can't see our exceptions: an ApiError or OSError after the head ends the stream with its text."""
     async with aclosing(frames):
         yield await anext(frames)
         try:
             async for frame in frames:
                 yield frame
-        except ApiError as error:
+        except (ApiError, OSError) as error:
             reason = str(error).encode(errors="replace")[:_REASON_BYTES_MAX]
             yield _FAILED + len(reason).to_bytes(4, "big") + reason
 

@@ -106,10 +106,11 @@ async def test_what_goes_wrong_with_an_item_goes_through():
             pass
 
 
-async def test_why_the_source_failed_is_in_its_stream():
+@pytest.mark.parametrize("kind", [DriverError, OSError])
+async def test_why_the_source_failed_is_in_its_stream(kind):
     async def item(_name: str, _before: str):
         yield b"some"
-        raise DriverError("the disk is gone")
+        raise kind("the disk is gone")
 
     incoming = Unpacking(with_reason(pack(Head("tar", ("",)), item)))
     await incoming.head()

@@ -296,6 +296,7 @@ class Chain(Struct, eq=False):
         found = {}
         for member, follower in self.followers.items():
             name = follower.newest
-            if name in self._alike and self._needs.get(name, frozenset()) <= follower.has:
+            lacking = self._needs.get(name, frozenset()) - follower.has
+            if name in self._alike and lacking.isdisjoint(self.snapshots.values()):  # deleted ones never come
                 found[member] = now.ms_since(self._alike[name])
         return found

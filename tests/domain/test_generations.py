@@ -212,3 +212,13 @@ def test_no_copy_counts_before_its_member_was_asked_for_what_the_instance_needs_
     assert chain.ages(now) == {2: 0}
     chain.needs_more()
     assert (chain.ages(now), chain.followers[2].ask, chain.anew) == ({}, True, True)
+
+
+def test_a_snapshot_that_is_gone_is_not_waited_for() -> None:
+    """An idle instance has no next generation: a member that came later had the last one, and never counted."""
+    one = chain(m2="seeding")
+    one.snapshots = {"s": snapshot_name(KEY, 1, "now")}
+    capture(one, 1)
+    one.snapshots = {}
+    send(one, 2)
+    assert one.ages(at(5)) == {2: 4}

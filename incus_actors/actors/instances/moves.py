@@ -208,11 +208,8 @@ class MovePlans:
         nothing was touched. What is left here is the next copy."""
         host, database = self._host, self._host.database()
         token, standing = host.leases.token(), leases.standing(database, record.id)
-        followers = leases.followers(database, record.id)
-        if not token or standing is None or not followers:
+        if not token or standing is None or not self._has_or_gets_copy(record, to):
             return None
-        if to not in followers and not AttachedVolumes(database).of(record).volumes:
-            return None  # with some it gets a copy first: they have no other way
         volumes = going(database, record.id, to)
         await self._system.ref(ARRIVALS_PATH, to).ask(Expect(record.id, volume.pool.name), deadline_s=EXPECT_S)
         for volume_id in (self._volume_id(record), *volumes):
@@ -227,6 +224,14 @@ class MovePlans:
         return lease_transactions.give_willingly(
             record.id, record.node_id, to, standing.epoch, token, host.now(), volumes
         )
+
+    def _has_or_gets_copy(self, record: InstanceRecord, to: int) -> bool:
+        """Attached volumes have no other way: if their instance is to have copies, the leader places one at the target of a move."""
+        database = self._host.database()
+        if to in leases.followers(database, record.id):
+            return True
+        attached = AttachedVolumes(database).of(record).volumes
+        return bool(attached) and any(row.instance_id == record.id for row in leases.copies(database))
 
     def _volume_id(self, record: InstanceRecord) -> int:
         found = volume_queries.root_of(self._host.database(), record.project_id, record.name, record.node_id)

@@ -100,5 +100,6 @@ class PathReceiver:
             if ready.exists():
                 await storage.drop_tree(ready)
         self.kept = True
-        if self._moves:  # the old place removes its volume next
+        # The old place removes its volume next; a client moves a custom volume by a copy and a deletion.
+        if self._moves or volume.kind == "custom":
             await storage.persist(path)

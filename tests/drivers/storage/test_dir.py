@@ -302,12 +302,15 @@ async def test_a_second_archive_is_never_unpacked_over_a_first_rootfs(
     assert not (tmp_path / "storage-pools/local/containers/evil").exists()
 
 
-async def test_a_volume_that_has_moved_here_is_on_the_disk(storage: DirStorage) -> None:
+@pytest.mark.parametrize(("kind", "moves"), [("container", True), ("custom", False)])
+async def test_a_volume_that_has_moved_here_is_on_the_disk(storage: DirStorage, kind: str, moves: bool) -> None:
     """The old place removes it next."""
-    volume, moved = (VolumeSpec(POOL, name, kind="custom") for name in ("v", "moved"))
-    (await storage.create_volume(volume) / "file").write_bytes(b"x" * 100_000)
-    async with storage.receiver(moved, "tar", moves=True) as receiver:
+    volume, moved = (VolumeSpec(POOL, name, kind=kind) for name in ("v", "moved"))
+    rootfs = await storage.create_volume(volume) / "rootfs"
+    rootfs.mkdir(exist_ok=True)
+    (rootfs / "file").write_bytes(b"x" * 100_000)
+    async with storage.receiver(moved, "tar", moves=moves) as receiver:
         await receiver.receive("", storage.send(volume, "", "tar"))
         await receiver.keep()
-    extents = await commands.run("filefrag", "-v", str(storage.volume_path(moved) / "file"))
+    extents = await commands.run("filefrag", "-v", str(storage.volume_path(moved) / "rootfs/file"))
     assert "delalloc" not in extents

@@ -302,6 +302,7 @@ async def test_a_second_archive_is_never_unpacked_over_a_first_rootfs(
     assert not (tmp_path / "storage-pools/local/containers/evil").exists()
 
 
+@pytest.mark.real  # the others have their directories in memory
 @pytest.mark.parametrize(("kind", "moves"), [("container", True), ("custom", False)])
 async def test_a_volume_that_has_moved_here_is_on_the_disk(storage: DirStorage, kind: str, moves: bool) -> None:
     """The old place removes it next."""

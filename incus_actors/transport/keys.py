@@ -13,6 +13,8 @@ import zmq
 from msgspec import Struct
 from zmq.utils import z85
 
+from incus_actors.durable import sync_directory
+
 SECRET_FILE = "transport.key"  # noqa: S105 - a file name
 PUBLIC_FILE = "transport.pub"
 KEY_BYTES = 32
@@ -84,8 +86,4 @@ def _write(path: Path, text: str, mode: int) -> None:
     finally:
         os.close(fd)
     temporary.rename(path)
-    directory = os.open(path.parent, os.O_RDONLY | os.O_DIRECTORY)
-    try:
-        os.fsync(directory)
-    finally:
-        os.close(directory)
+    sync_directory(path.parent)

@@ -17,6 +17,7 @@ from pathlib import Path
 import msgspec
 
 from incus_actors.consensus.core.messages import Envelope
+from incus_actors.durable import sync_directory
 from incus_actors.transport.address import AddressError, PeerAddress, format_address, parse_address
 from incus_actors.transport.bulk_lane import BulkLane
 from incus_actors.transport.control_lane import ControlLane
@@ -189,11 +190,7 @@ class Lanes:
             file.flush()
             os.fsync(file.fileno())
         temporary.rename(self._file)
-        directory = os.open(self._file.parent, os.O_RDONLY | os.O_DIRECTORY)
-        try:
-            os.fsync(directory)
-        finally:
-            os.close(directory)
+        sync_directory(self._file.parent)
 
 
 def _bind_some(bind: Callable[[int], int]) -> int:

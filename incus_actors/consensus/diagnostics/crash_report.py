@@ -13,7 +13,7 @@ from pathlib import Path
 from incus_actors.consensus.core import events as ev
 from incus_actors.consensus.diagnostics.history import Heard, History
 from incus_actors.consensus.diagnostics.history_file import encode_history
-from incus_actors.consensus.storage.log_files import sync_directory
+from incus_actors.durable import sync_directory
 
 log = logging.getLogger(__name__)
 

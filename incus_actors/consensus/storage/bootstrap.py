@@ -27,8 +27,9 @@ from incus_actors.consensus.core.types import (
     chain_hash,
 )
 from incus_actors.consensus.storage import log_format as fmt
-from incus_actors.consensus.storage.log_files import LogError, LogLockedError, lock, sync_directory
+from incus_actors.consensus.storage.log_files import LogError, LogLockedError, lock
 from incus_actors.consensus.storage.log_tail import TailRecord
+from incus_actors.durable import sync_directory
 
 _OURS = frozenset(
     {

@@ -40,15 +40,6 @@ class LogIOError(LogError):
     """A write or fsync failed: nothing that was not confirmed can be trusted. Fail-stop."""
 
 
-def sync_directory(path: Path) -> None:
-    """Make names created in or removed from a directory durable."""
-    descriptor = os.open(path, os.O_RDONLY | os.O_DIRECTORY | os.O_CLOEXEC)
-    try:
-        os.fsync(descriptor)
-    finally:
-        os.close(descriptor)
-
-
 def lock(directory: Path) -> int:
     """Return a descriptor that holds the directory until it is closed. Raises LogLockedError."""
     descriptor = os.open(directory / fmt.LOCK_NAME, os.O_RDWR | os.O_CREAT | os.O_CLOEXEC, 0o600)

@@ -22,10 +22,10 @@ from incus_actors.consensus.storage.log_files import (
     LogError,
     LogFullError,
     LogLockedError,
-    sync_directory,
 )
 from incus_actors.consensus.storage.log_store import LogStore
 from incus_actors.consensus.storage.snapshot_files import remove_database, sweep
+from incus_actors.durable import sync_directory
 from incus_actors.state.apply import Applier
 
 log = logging.getLogger(__name__)

@@ -39,9 +39,10 @@ from incus_actors.consensus.core.types import (
 )
 from incus_actors.consensus.storage import log_format as fmt
 from incus_actors.consensus.storage.bootstrap import finish_replacement
-from incus_actors.consensus.storage.log_files import LogDamagedError, LogError, lock, sync_directory
+from incus_actors.consensus.storage.log_files import LogDamagedError, LogError, lock
 from incus_actors.consensus.storage.log_store import LogStore
 from incus_actors.consensus.storage.log_tail import RecordedTail, read_recorded_tail
+from incus_actors.durable import sync_directory
 from incus_actors.model.transaction import Transaction
 from incus_actors.state.codec import encode_transaction
 from incus_actors.state.position import Position, read_position

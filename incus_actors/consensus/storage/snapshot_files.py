@@ -27,9 +27,10 @@ from incus_actors.consensus.driver import Driver, DurabilityError
 from incus_actors.consensus.driver_ports import MaintenanceEffect
 from incus_actors.consensus.storage import log_format as fmt
 from incus_actors.consensus.storage.apply_thread import ApplyThread
-from incus_actors.consensus.storage.log_files import LogFullError, sync_directory
+from incus_actors.consensus.storage.log_files import LogFullError
 from incus_actors.consensus.storage.log_store import LogStore
 from incus_actors.consensus.storage.log_thread import LogThread
+from incus_actors.durable import sync_directory
 from incus_actors.state.apply import Applier, is_disk_full
 from incus_actors.state.position import FeatureTooNewError, Position, check_level, read_level, read_position
 

@@ -31,6 +31,7 @@ from incus_actors.drivers.images.base import (
     Source,
 )
 from incus_actors.drivers.images.receiving import Receiver
+from incus_actors.durable import sync_directory
 from incus_actors.errors import ApiError, BadRequestError
 from incus_actors.tasks import spawn
 
@@ -243,11 +244,7 @@ class ImageFileStore:
         if incoming.rootfs is not None:
             incoming.rootfs.replace(self._rootfs(incoming.fingerprint))
         incoming.metadata.replace(self._directory / incoming.fingerprint)  # last: with it the image exists
-        descriptor = os.open(self._directory, os.O_RDONLY | os.O_DIRECTORY)
-        try:
-            os.fsync(descriptor)
-        finally:
-            os.close(descriptor)
+        sync_directory(self._directory)
 
     def _rootfs(self, fingerprint: str) -> Path:
         return self._directory / f"{fingerprint}.rootfs"

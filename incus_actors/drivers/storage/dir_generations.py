@@ -36,6 +36,7 @@ from incus_actors.drivers.storage.dir_stream import (
 from incus_actors.drivers.storage.generations import DIRECTORY, Captured, Still, Subject
 from incus_actors.drivers.storage.path_storage import TAR_OPTIONS, untar
 from incus_actors.drivers.storage.specs import PoolSpec, VolumeSpec
+from incus_actors.durable import sync_directory
 
 if TYPE_CHECKING:
     from incus_actors.drivers.storage.dir import DirStorage
@@ -223,11 +224,11 @@ class DirGenerations:
             if before is not None and not is_new:
                 before.rename(place / name)
                 (place / name / MADE).touch()
-                await asyncio.to_thread(trees.keep_names, place)
+                await asyncio.to_thread(sync_directory, place)
                 return
             await asyncio.to_thread(settle, place)
             coming.rename(place / name)
-            await asyncio.to_thread(trees.keep_names, place)
+            await asyncio.to_thread(sync_directory, place)
         finally:
             await trees.remove_tree(coming)
 

@@ -50,15 +50,6 @@ async def empty_tree(path: Path) -> None:
         await remove_tree(entry)
 
 
-def keep_names(directory: Path) -> None:
-    """Return when the names in a directory are on the disk. Raises OSError."""
-    descriptor = os.open(directory, os.O_RDONLY | os.O_DIRECTORY)
-    try:
-        os.fsync(descriptor)
-    finally:
-        os.close(descriptor)
-
-
 async def sync(path: Path) -> None:
     """Return when all that was written to the file system of a path is on its disk. Raises DriverError."""
     await run("sync", "--file-system", str(path), timeout_s=SYNC_S)

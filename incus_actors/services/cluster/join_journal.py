@@ -19,6 +19,7 @@ from typing import Literal
 
 from msgspec import Struct
 
+from incus_actors.durable import sync_directory
 from incus_actors.security import certificates
 
 Phase = Literal["none", "switching", "confirming", "rejoining"]
@@ -58,7 +59,7 @@ class JoinJournal(Struct, frozen=True):
             file.flush()
             os.fsync(file.fileno())
         temporary.replace(self._file)
-        _sync(self.directory)
+        sync_directory(self.directory)
 
     def put_back(self) -> None:
         """Put the old database in place again (the consensus runtime is stopped), from wherever the replacement or
@@ -71,7 +72,7 @@ class JoinJournal(Struct, frozen=True):
             if self._database.exists():
                 self._database.replace(failed)
             asides[-1].replace(self._database)
-            _sync(self.directory)
+            sync_directory(self.directory)
         shutil.rmtree(self._database.with_name("database.failed-join"), ignore_errors=True)
 
     def finish(self) -> None:
@@ -79,7 +80,7 @@ class JoinJournal(Struct, frozen=True):
         for aside in self._asides():
             shutil.rmtree(aside)
         self._file.unlink(missing_ok=True)
-        _sync(self.directory)
+        sync_directory(self.directory)
 
     def _asides(self) -> list[Path]:
         """What `replace_database` moved away, oldest first."""
@@ -99,11 +100,3 @@ def recover(directory: Path) -> Phase:
         certificates.remove_pair(directory, certificates.CLUSTER)
         journal.finish()
     return phase
-
-
-def _sync(directory: Path) -> None:
-    descriptor = os.open(directory, os.O_RDONLY | os.O_DIRECTORY)
-    try:
-        os.fsync(descriptor)
-    finally:
-        os.close(descriptor)

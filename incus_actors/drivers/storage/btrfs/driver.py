@@ -28,6 +28,7 @@ from incus_actors.drivers.storage.path_storage import PathStorage
 from incus_actors.drivers.storage.path_trees import DIRECTORIES
 from incus_actors.drivers.storage.sizes import too_much
 from incus_actors.drivers.storage.specs import PoolSpec, Usage, VolumeSpec
+from incus_actors.durable import sync_directory
 from incus_actors.errors import BadRequestError
 from incus_actors.model.config_values import is_true
 from incus_actors.tasks import spawn
@@ -288,7 +289,7 @@ class BtrfsStorage(PathStorage):
 
     async def persist(self, tree: Path) -> None:
         """See PathTrees. What is in a snapshot, or has come in a stream of btrfs, is on the disk already."""
-        await in_thread(trees.keep_names, tree.parent)
+        await in_thread(sync_directory, tree.parent)
 
     async def drop_tree(self, path: Path) -> None:
         """Remove a subvolume with those inside it, or a directory with subvolumes in it."""

@@ -26,11 +26,19 @@ from incus_actors.drivers.storage.base import BACKUP, DISK_FILE, RAW, TAR, backu
 from incus_actors.drivers.storage.path_receiver import PathReceiver
 from incus_actors.drivers.storage.path_trees import PathTrees
 from incus_actors.drivers.storage.raw_stream import read_disk, write_disk
-from incus_actors.drivers.storage.sizes import check_beside, enlarge, own_size, too_much, wanted_size
+from incus_actors.drivers.storage.sizes import (
+    BESIDE_BYTES_MAX,
+    check_beside,
+    enlarge,
+    fit,
+    own_size,
+    too_much,
+    wanted_size,
+)
 from incus_actors.drivers.storage.specs import PoolSpec, Usage, VolumeSpec
 from incus_actors.errors import BadRequestError
 
-_METADATA, _BESIDE_DISK = 256 << 10, 64 << 20
+_METADATA = 256 << 10
 TAR_OPTIONS = ("--numeric-owner", "--xattrs", "--xattrs-include=*", "--acls")
 _NO_NEWS = ("--warning=no-file-changed", "--warning=no-file-shrank", "--warning=no-file-ignored", "--warning=no-xdev")
 
@@ -50,7 +58,7 @@ class PathStorage(PathTrees):
         size = own_size(volume)
         if size and volume.kind == "virtual-machine":
             size += state_bytes(volume.config)
-        return size and size + size // 32 + (_BESIDE_DISK if volume.is_disk else _METADATA)
+        return size and size + size // 32 + (BESIDE_BYTES_MAX if volume.is_disk else _METADATA)
 
     # --- volumes --------------------------------------------------------------------------------------------
 
@@ -414,39 +422,3 @@ async def take_part(volume: VolumeSpec, path: Path, prefix: str, chunks: AsyncIt
 def _transform(pattern: str, replacement: str) -> str:
     """Return tar's option that gives names another beginning. Its separator can be in no name of ours."""
     return f"--transform=flags=rh;s\1^{pattern}\1{replacement}\1"
-
-
-def fit(volume: VolumeSpec, tree: Path, image: ImageFiles | None) -> None:
-    """Give a new volume its owner, modes and disk."""
-    if volume.kind == "container":
-        # Nobody but root may pass: with idmapped mounts set-uid files of instances belong to real root.
-        tree.chmod(0o700)
-        if image is None:
-            (tree / "rootfs").mkdir(mode=0o755)
-        return
-    if volume.kind == "virtual-machine":
-        tree.chmod(0o700)
-        _fit_machine(volume, tree / DISK_FILE, is_new=image is None)
-        return
-    if volume.content != "filesystem":
-        tree.chmod(0o711)
-        with (tree / DISK_FILE).open("xb") as file:
-            os.fchmod(file.fileno(), 0o600)
-            os.ftruncate(file.fileno(), wanted_size(volume))
-        return
-    tree.chmod(int(volume.config.get("initial.mode") or "711", 8))
-    uid, gid = (int(volume.config.get(f"initial.{key}") or "0") for key in ("uid", "gid"))
-    if uid or gid:
-        os.chown(tree, uid, gid)
-
-
-def _fit_machine(volume: VolumeSpec, disk: Path, *, is_new: bool) -> None:
-    """Give the disk of a virtual machine its size: at least that of its image, unless somebody says how much. Raises
-    BadRequestError when that is too little."""
-    size = wanted_size(volume)
-    with disk.open("xb" if is_new else "r+b") as file:
-        there = os.fstat(file.fileno()).st_size
-        if volume.config.get("size") and size < there:
-            raise BadRequestError(f"Source image size ({there}) exceeds specified volume size ({size})")
-        os.fchmod(file.fileno(), 0o600)
-        os.ftruncate(file.fileno(), max(size, there))

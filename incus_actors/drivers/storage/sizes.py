@@ -1,6 +1,6 @@
 """How large a volume is to be, and the files that are disks.
 
-Owns what `size` means, with Incus' texts. Used by the storage drivers and their services; must never make a disk smaller.
+Owns what `size` means, with Incus' texts, and the disk and modes that a new volume begins with. Used by the storage drivers and their services; must never make a disk smaller.
 """
 
 from __future__ import annotations
@@ -14,6 +14,7 @@ from typing import Final
 
 from incus_actors.domain.disk_devices import state_bytes
 from incus_actors.drivers.base import DriverError
+from incus_actors.drivers.images.base import ImageFiles
 from incus_actors.drivers.storage.base import BLOCK_SIZE_DEFAULT, DISK_FILE
 from incus_actors.drivers.storage.specs import Usage, VolumeSpec
 from incus_actors.errors import BadRequestError, MemberError
@@ -84,3 +85,39 @@ def too_much(volume: VolumeSpec, held_bytes: int) -> MemberError:
     """Return what is said when more is in a volume, or on its way there, than it may hold."""
     text = f'Volume "{volume.name}" can\'t have a size of {volume.config.get("size")}: {-(-held_bytes >> 20)} MiB are in it'
     return MemberError(text, remedy='give it a larger "size"')
+
+
+def fit(volume: VolumeSpec, tree: Path, image: ImageFiles | None) -> None:
+    """Give a new volume its owner, modes and disk."""
+    if volume.kind == "container":
+        # Nobody but root may pass: with idmapped mounts set-uid files of instances belong to real root.
+        tree.chmod(0o700)
+        if image is None:
+            (tree / "rootfs").mkdir(mode=0o755)
+        return
+    if volume.kind == "virtual-machine":
+        tree.chmod(0o700)
+        _fit_machine(volume, tree / DISK_FILE, is_new=image is None)
+        return
+    if volume.content != "filesystem":
+        tree.chmod(0o711)
+        with (tree / DISK_FILE).open("xb") as file:
+            os.fchmod(file.fileno(), 0o600)
+            os.ftruncate(file.fileno(), wanted_size(volume))
+        return
+    tree.chmod(int(volume.config.get("initial.mode") or "711", 8))
+    uid, gid = (int(volume.config.get(f"initial.{key}") or "0") for key in ("uid", "gid"))
+    if uid or gid:
+        os.chown(tree, uid, gid)
+
+
+def _fit_machine(volume: VolumeSpec, disk: Path, *, is_new: bool) -> None:
+    """Give the disk of a virtual machine its size: at least that of its image, unless somebody says how much. Raises
+    BadRequestError when that is too little."""
+    size = wanted_size(volume)
+    with disk.open("xb" if is_new else "r+b") as file:
+        there = os.fstat(file.fileno()).st_size
+        if volume.config.get("size") and size < there:
+            raise BadRequestError(f"Source image size ({there}) exceeds specified volume size ({size})")
+        os.fchmod(file.fileno(), 0o600)
+        os.ftruncate(file.fileno(), max(size, there))

@@ -21,9 +21,9 @@ from incus_actors.drivers.storage import mounts
 from incus_actors.drivers.storage.base import BACKUP, BLOCK_SIZE_DEFAULT, RAW, TAR
 from incus_actors.drivers.storage.lvm import tools
 from incus_actors.drivers.storage.lvm.pools import LvmPools
-from incus_actors.drivers.storage.path_storage import fit, take_tree, tar_of
+from incus_actors.drivers.storage.path_storage import take_tree, tar_of
 from incus_actors.drivers.storage.raw_stream import read_disk, write_disk
-from incus_actors.drivers.storage.sizes import CANNOT_SHRINK, own_size, wanted_size
+from incus_actors.drivers.storage.sizes import CANNOT_SHRINK, fit, own_size, wanted_size
 from incus_actors.drivers.storage.specs import PoolSpec, Usage, VolumeSpec
 from incus_actors.errors import BadRequestError, MemberError
 from incus_actors.model.config_values import parse_size

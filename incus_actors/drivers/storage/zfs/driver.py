@@ -23,9 +23,9 @@ from incus_actors.drivers.images.unpack import unpack
 from incus_actors.drivers.storage import trees
 from incus_actors.drivers.storage.base import BACKUP, DISK_FILE, RAW, ROUND, TAR
 from incus_actors.drivers.storage.generations import Generations
-from incus_actors.drivers.storage.path_storage import fit, take_tree, tar_of
+from incus_actors.drivers.storage.path_storage import take_tree, tar_of
 from incus_actors.drivers.storage.raw_stream import read_disk, write_disk
-from incus_actors.drivers.storage.sizes import check_beside, enlarge, own_size, wanted_size
+from incus_actors.drivers.storage.sizes import check_beside, enlarge, fit, own_size, wanted_size
 from incus_actors.drivers.storage.specs import PoolSpec, Usage, VolumeSpec
 from incus_actors.drivers.storage.zfs import tools
 from incus_actors.drivers.storage.zfs.generations import ZfsGenerations

@@ -194,19 +194,17 @@ class ZfsGenerations:
             return False
         # zfs-fuse makes one snapshot at a time, and tells what was written only by comparing two: who is idle doesn't stand still for that
         singly = self._storage.info.version == "fuse" and len(looks) > 1
+        compare = doubtful and written is None
         try:
-            if doubtful and written is None:
+            if compare or not singly:
                 await self._snapshot(looks)
-                same = all([await self._is_same(look.last, look.next) for look in looks])
-                if same or singly:
-                    for look in reversed(looks):
-                        await run("zfs", "destroy", look.next)
-                if same:
-                    return False
+            if compare and all([await self._is_same(look.last, look.next) for look in looks]):
+                await self._discard(looks)
+                return False
+            if compare and singly:  # they are not of one moment
+                await self._discard(looks)
             if singly:
                 await subject.still(partial(self._snapshot, looks))
-            elif not doubtful or written is not None:
-                await self._snapshot(looks)
             await self._mark(looks)
         except BaseException:
             for look in reversed(looks):
@@ -219,6 +217,10 @@ class ZfsGenerations:
         names = [look.next for look in looks]
         for together in ([name] for name in names) if self._storage.info.version == "fuse" else [names]:
             await run("zfs", "snapshot", *together)
+
+    async def _discard(self, looks: Sequence[_Look]) -> None:
+        for look in reversed(looks):
+            await run("zfs", "destroy", look.next)
 
     async def _mark(self, looks: Sequence[_Look]) -> None:
         for look in looks:

@@ -20,6 +20,7 @@ from msgspec import Struct, structs
 from incus_actors.drivers.base import InstanceSpec
 from incus_actors.drivers.helpers import bounded_yaml
 from incus_actors.drivers.template_language import TemplateContext, UnsupportedTemplateError, render_all
+from incus_actors.durable import sync_directory
 
 MARKER = "apply-template"
 _TEMPLATE_BYTES_MAX = 1 << 20
@@ -42,6 +43,12 @@ def mark(volume: Path, trigger: str) -> None:
     descriptor = os.open(marker, os.O_WRONLY | os.O_CREAT | os.O_EXCL | os.O_NOFOLLOW | os.O_CLOEXEC, 0o644)
     with os.fdopen(descriptor, "w") as file:
         file.write(f"{trigger}\n")
+        if (
+            trigger == "copy"
+        ):  # all else of a copy is on the disk by now; without this it would keep its original's name
+            file.flush()
+            os.fsync(descriptor)
+            sync_directory(volume)
 
 
 def _open_plain(path: Path) -> int:

@@ -7,6 +7,7 @@ is neither the old one nor the new one without the snapshot that mends it.
 from __future__ import annotations
 
 from incus_actors.actors.storage.messages import RefreshVolume, UndoRefresh
+from incus_actors.drivers.storage import trees
 from incus_actors.drivers.storage.backup_trees import check_tree
 from incus_actors.drivers.storage.base import MOMENT, StorageDriver
 from incus_actors.drivers.storage.sizes import check_beside, own_size
@@ -26,6 +27,7 @@ async def refresh(driver: StorageDriver, wish: RefreshVolume) -> None:
             await driver.resize_volume(volume, size)  # raises if what has come is larger
         if snapshot:
             await driver.create_snapshot(volume, snapshot)
+    await trees.sync(path)  # before the way back goes
     await driver.delete_snapshot(volume, MOMENT)
 
 

@@ -86,7 +86,7 @@ class PathReceiver:
                 await self._storage.drop_tree(item)
 
     async def keep(self) -> None:
-        """Make the volume visible, as its snapshots are already. Raises DriverError."""
+        """Make the volume visible, as its snapshots are already, and return when all is on the disk. Raises DriverError."""
         storage, volume = self._storage, self._volume
         if self._last is None or self._name:
             raise DriverError("The volume itself is missing in the stream")
@@ -100,6 +100,4 @@ class PathReceiver:
             if ready.exists():
                 await storage.drop_tree(ready)
         self.kept = True
-        # The old place removes its volume next; a client moves a custom volume by a copy and a deletion.
-        if self._moves or volume.kind == "custom":
-            await storage.persist(path)
+        await storage.persist(path)  # what it was made of may be removed next

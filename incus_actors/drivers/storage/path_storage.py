@@ -235,6 +235,7 @@ class PathStorage(PathTrees):
         except BaseException:
             await self._drop_snapshots(target)
             raise
+        await self.persist(path)  # the source may be removed next
 
     async def _drop_snapshots(self, volume: VolumeSpec) -> None:
         for snapshot in await self.snapshots(volume):

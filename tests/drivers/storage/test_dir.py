@@ -303,15 +303,16 @@ async def test_a_second_archive_is_never_unpacked_over_a_first_rootfs(
 
 
 @pytest.mark.real  # the others have their directories in memory
-@pytest.mark.parametrize(("kind", "moves"), [("container", True), ("custom", False)])
-async def test_a_volume_that_has_moved_here_is_on_the_disk(storage: DirStorage, kind: str, moves: bool) -> None:
-    """The old place removes it next."""
-    volume, moved = (VolumeSpec(POOL, name, kind=kind) for name in ("v", "moved"))
-    rootfs = await storage.create_volume(volume) / "rootfs"
-    rootfs.mkdir(exist_ok=True)
-    (rootfs / "file").write_bytes(b"x" * 100_000)
-    async with storage.receiver(moved, "tar", moves=moves) as receiver:
-        await receiver.receive("", storage.send(volume, "", "tar"))
-        await receiver.keep()
-    extents = await commands.run("filefrag", "-v", str(storage.volume_path(moved) / "rootfs/file"))
+@pytest.mark.parametrize("way", ["move", "stream", "copy"])
+async def test_a_volume_made_of_another_one_is_on_the_disk(storage: DirStorage, way: str) -> None:
+    """That one may be removed next."""
+    volume, made = (VolumeSpec(POOL, name) for name in ("v", "made"))
+    (await storage.create_volume(volume) / "rootfs/file").write_bytes(b"x" * 100_000)
+    if way == "copy":
+        await storage.copy_volume(volume, made)
+    else:
+        async with storage.receiver(made, "tar", moves=way == "move") as receiver:
+            await receiver.receive("", storage.send(volume, "", "tar"))
+            await receiver.keep()
+    extents = await commands.run("filefrag", "-v", str(storage.volume_path(made) / "rootfs/file"))
     assert "delalloc" not in extents

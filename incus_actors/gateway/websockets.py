@@ -15,7 +15,7 @@ import secrets
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterable
 
 import msgspec
-from aiohttp import WSMsgType, hdrs, web
+from aiohttp import WSCloseCode, WSMsgType, hdrs, web
 
 from incus_actors.errors import BadRequestError, ForbiddenError, MemberError
 from incus_actors.gateway.channels import CHANNEL, ChannelSocket
@@ -33,13 +33,25 @@ _CONTROL_BYTES_MAX = 4096  #: megabytes of arguments would hold the event loop w
 MESSAGE_BYTES_MAX = 16 << 20
 
 
+class _Socket(web.WebSocketResponse):
+    """Answers a close frame without a code in kind, as Incus does: its web page shows an error for any other answer."""
+
+    async def close(self, *, code: int = WSCloseCode.OK, message: bytes = b"", drain: bool = True) -> bool:
+        """See aiohttp, which has no way to leave the code out: its own frame finds the connection closed."""
+        if self.close_code == 0 and not self.closed:
+            with contextlib.suppress(ConnectionError):
+                await self.send_frame(b"", WSMsgType.CLOSE)
+            self._close_transport()
+        return await super().close(code=code, message=message, drain=drain)
+
+
 async def accept_websocket(request: web.Request) -> web.WebSocketResponse:
     """Upgrade `request` as Incus does: no compression, no subprotocol, any message up to 16 MiB."""
     if CHANNEL in request:
         direct = ChannelSocket(request[CHANNEL])
         await direct.prepare(request)
         return direct
-    ws = web.WebSocketResponse(compress=False, max_msg_size=MESSAGE_BYTES_MAX, timeout=LINGER_S)
+    ws = _Socket(compress=False, max_msg_size=MESSAGE_BYTES_MAX, timeout=LINGER_S)
     await ws.prepare(request)
     return ws
 

@@ -14,7 +14,7 @@ from incus_actors.security.tls import client_context
 
 ASKED = {
     "exec": {"command": ["su", "-l"], "wait-for-websocket": True, "interactive": True, "user": 0, "group": 0},
-    "console": {"type": "console", "width": 80, "height": 24},
+    "console": {"type": "console", "wait-for-websocket": True, "force": True},
 }
 
 
@@ -53,3 +53,8 @@ async def test_somebody_types_and_is_answered(cluster, pair, way) -> None:
             seen = b""
             while (b"31 101" if way == "exec" else b"42=") not in seen:
                 seen += await data.receive_bytes()
+            await control.send_frame(b"", aiohttp.WSMsgType.CLOSE)
+            assert (await control.receive())[:2] == (
+                aiohttp.WSMsgType.CLOSE,
+                0,
+            )  # with any code the page shows an error

@@ -2,11 +2,14 @@
 
 from __future__ import annotations
 
+import asyncio
 import subprocess
 
+import aiohttp
 import pytest
 
 from incus_actors.testing.lab.cluster import LabCluster, wait_for
+from incus_actors.testing.lab.processes import LabMember
 
 HURRY = ("-c", "boot.host_shutdown_timeout=1")  #: its init doesn't listen
 
@@ -21,6 +24,22 @@ def state_of(incus, member: str) -> str:
     """Return the status of a member as `incus cluster list` shows it."""
     rows = [line.split(",") for line in incus("cluster", "list", "-f", "csv", "-c", "ns").splitlines()]
     return dict(rows)[member]
+
+
+async def restored(incus, member: LabMember) -> tuple[str, list[str]]:
+    """Restore m2; return what the client has shown, and the progress that its member has told. The client drops what comes before it has
+    read the answer to its request, from Incus as well: on a busy machine that is the first texts."""
+    async with (
+        aiohttp.ClientSession(connector=aiohttp.UnixConnector(str(member.client.path))) as session,
+        session.ws_connect("http://incus/1.0/events?type=operation") as events,
+    ):
+        shown, told = await asyncio.to_thread(incus, "cluster", "restore", "m2", "--force", timeout=120), []
+        while True:
+            operation = (await events.receive_json())["metadata"]
+            if operation["description"] == "Restoring cluster member":
+                told.append((operation["metadata"] or {}).get("evacuation_progress", ""))
+                if operation["status"] == "Success":
+                    return shown, told
 
 
 @pytest.fixture
@@ -60,8 +79,9 @@ def test_evacuate_and_restore_with_a_change_of_mind(incus, incus_on, cluster: La
     assert 'Invalid value "nonsense" (not one of [auto migrate live-migrate stop stateful-stop force-stop])' in nonsense
 
     incus("delete", "--force", "v2")
-    out = incus("cluster", "restore", "m2", "--force", timeout=120)
-    assert 'Restoring cluster member: Migrating "v1" in project "default" from "m' in out
+    shown, told = asyncio.run(restored(incus, cluster.members[0]))
+    assert any(text.startswith('Migrating "v1" in project "default" from "m') for text in told)
+    assert 'Restoring cluster member: Starting "v1" in project "default"' in shown
     assert listed(incus) == {"v1": "RUNNING m2", "v3": "RUNNING m2", "v4": "STOPPED m2"}
     assert state_of(incus, "m2") == "ONLINE"
     assert incus.fails("cluster", "restore", "m2", "--force") == "Error: Cluster member is already restored"

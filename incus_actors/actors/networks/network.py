@@ -36,6 +36,7 @@ from incus_actors.state.queries import networks as queries
 from incus_actors.state.queries.instances import InstanceRecord
 from incus_actors.state.queries.networks import NetworkRow
 from incus_actors.state.transactions import networks as transactions
+from incus_actors.tasks import let_others
 
 _log = logging.getLogger(__name__)
 
@@ -147,9 +148,13 @@ class NetworkActor(Actor):
     def _rows(self) -> list[NetworkRow]:
         return queries.networks(self._host.database())
 
-    def _instances(self) -> list[InstanceRecord]:
+    async def _instances(self) -> list[InstanceRecord]:
+        found: list[InstanceRecord] = []
         with self._host.database().snapshot() as snapshot:
-            return instance_queries.with_nics(snapshot, self._host.member_id())
+            for portion in instance_queries.with_nics(snapshot, self._host.member_id()):
+                found += portion
+                await let_others()
+        return found
 
     def _spec(self, row: NetworkRow, instances: list[InstanceRecord]) -> NetworkSpec:
         cluster_id, own = self._host.consensus().status().cluster_id, self._host.member_id()
@@ -162,7 +167,7 @@ class NetworkActor(Actor):
         """Raises UnavailableError when a result can't be written down; the rest is noted as a problem."""
         rows = self._rows()
         own = self._host.member_id()
-        instances = self._instances() if rows else []
+        instances = await self._instances() if rows else []
         self._odd.clear()
         wanted = {row.name for row in rows if row.members.get(own) in _STAYING}
         for row in rows:
@@ -330,7 +335,7 @@ class NetworkActor(Actor):
             row = queries.network(self._host.database(), name)
             if row is None or row.members.get(self._host.member_id()) is not ShareState.CREATED:
                 return
-            await self._ensure_row(row, self._instances())
+            await self._ensure_row(row, await self._instances())
         self._wake_to_tell()
 
     async def _ensure_row(self, row: NetworkRow, instances: list[InstanceRecord]) -> None:
@@ -348,7 +353,7 @@ class NetworkActor(Actor):
         if not rows:
             return
         async with self._working:
-            instances = [*(other for other in self._instances() if other.id != record.id), record]
+            instances = [*(other for other in await self._instances() if other.id != record.id), record]
             for row in rows:
                 if not nics_on(row.name, record) and row.type == "bridge":
                     continue

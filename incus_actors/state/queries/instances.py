@@ -6,7 +6,7 @@ routing; give it a `Database.snapshot()` when several reads must agree.
 
 from __future__ import annotations
 
-from collections.abc import Collection, Iterable, Mapping
+from collections.abc import Collection, Iterable, Iterator, Mapping
 from typing import Final, TypeVar
 
 from msgspec import Struct
@@ -78,6 +78,7 @@ _BASE = (
 
 
 _VOLATILE: Final = " AND key > 'volatile.' AND key < 'volatile/'"
+_WITH_NICS_TOGETHER: Final = 16
 _PROFILES_TOGETHER: Final = 64 << 20  #: characters that the instances of one list may have from profiles
 
 
@@ -181,10 +182,13 @@ def all_of(db: Reader, *, projects: Collection[str] | None = None, node_id: int 
     return _load(db, " AND ".join(conditions) or "1", tuple(params), NOT_ITS_OWN_BUSINESS)
 
 
-def with_nics(db: Reader, node_id: int) -> list[InstanceRecord]:
-    """Return the instances of a member as its networks need them, which look again at every change of any instance: of their configuration
-    they have what is volatile."""
-    return _load(db, "i.node_id = ?", (node_id,), _VOLATILE)
+def with_nics(db: Reader, node_id: int) -> Iterator[list[InstanceRecord]]:
+    """Yield the instances of a member as its networks need them, which look again at every change of any instance: as many together as are
+    read in a millisecond or two. Of their configuration they have what is volatile."""
+    ids = ids_on(db, node_id)
+    for at in range(0, len(ids), _WITH_NICS_TOGETHER):
+        some = ids[at : at + _WITH_NICS_TOGETHER]
+        yield _load(db, "i.node_id = ? AND i.id BETWEEN ? AND ?", (node_id, some[0], some[-1]), _VOLATILE)
 
 
 def called(db: Reader, name: str, node_id: int) -> list[InstanceRecord]:

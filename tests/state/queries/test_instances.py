@@ -162,7 +162,7 @@ def test_networks_read_nothing_that_tenants_write_in_masses(state):
     keys = {"volatile.eth0.hwaddr": "10:66:6a:00:00:01", "security.nesting": "true", "user.a": "1"}
     for key, value in keys.items():
         state.sql("INSERT INTO instances_config (instance_id, key, value) VALUES (1, ?, ?)", key, value)
-    first, second = queries.with_nics(state.database, 1)
+    ((first, second),) = queries.with_nics(state.database, 1)
     assert (first.name, second.name) == ("b", "x")
     assert first.expanded_config == {"volatile.eth0.hwaddr": "10:66:6a:00:00:01"}
     assert first.expanded_devices == {"root": {"path": "/", "type": "disk"}}

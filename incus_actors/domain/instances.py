@@ -13,7 +13,7 @@ from typing import Final
 
 from msgspec import Struct
 
-from incus_actors.domain.disk_devices import check_disk, effective
+from incus_actors.domain.disk_devices import check_disk, effective, state_bytes
 from incus_actors.domain.networks.nics import Networks, check_names, check_nic
 from incus_actors.domain.proxies import check_proxy, is_nat
 from incus_actors.domain.unix_devices import CHOSEN, check_chosen, check_unix_device
@@ -204,6 +204,15 @@ def _check_disk(device: Mapping[str, str], paths: set[str], instance_type: str) 
         raise BadRequestError(f'More than one disk device uses the same path "{path}"')
     if path:
         paths.add(path)
+
+
+def check_state_kept(name: str, before: Devices, after: Devices) -> None:
+    """Raise BadRequestError if a machine that was stopped with its memory would have less room for that: projects count the room, not the file."""
+    old, new = (sum(state_bytes(one) for one in devices.values() if is_root_disk(one)) for devices in (before, after))
+    if new < old:
+        raise BadRequestError(
+            f'"size.state" can\'t be lowered while instance "{name}" has saved state', remedy="start it first"
+        )
 
 
 def check_hotplug(old: Devices, new: Devices) -> None:

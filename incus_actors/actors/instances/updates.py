@@ -19,7 +19,7 @@ from incus_actors.actors.instances.profile_update import ProfileUpdate, check_st
 from incus_actors.actors.runtime.system import ActorSystem
 from incus_actors.actors.storage.messages import ActivateVolume, ResizeVolume
 from incus_actors.domain.instance_config import DISK_SIZE, parse_size
-from incus_actors.domain.instances import check_hotplug, root_disk
+from incus_actors.domain.instances import check_hotplug, check_state_kept, root_disk
 from incus_actors.drivers.base import DriverError, RunStatus
 from incus_actors.errors import ApiError, BadRequestError, NotFoundError
 from incus_actors.model.transaction import joined
@@ -48,6 +48,8 @@ class Updates:
         expanded = {**message.config, **keys}
         after = replace(before, config=dict(change.config), expanded_config=expanded, expanded_devices=devices)
         await self._check_config(before, after)
+        if before.stateful:
+            check_state_kept(before.name, before.expanded_devices, devices)
         free = await nics.check_change(self._host, before, after)
         nics.check_leased(self._host, before, after)
         running = self._host.status(before) in (RunStatus.RUNNING, RunStatus.FROZEN)

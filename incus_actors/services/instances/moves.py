@@ -23,6 +23,7 @@ from incus_actors.actors.runtime.ref import AskError
 from incus_actors.actors.runtime.system import ActorSystem
 from incus_actors.domain import instances as rules
 from incus_actors.domain.instance_config import check_config
+from incus_actors.domain.instances import check_state_kept
 from incus_actors.domain.names import check_instance_name
 from incus_actors.domain.project_rules import Subject
 from incus_actors.drivers.storage import backup_files
@@ -93,7 +94,12 @@ class InstanceMoveService:
         to_project, to_name = post.project or project, post.name or record.name
         if target:
             members = await self._placer.place(
-                target, record.name, architecture=record.architecture, project=to_project, caller=caller
+                target,
+                record.name,
+                architecture=record.architecture,
+                project=to_project,
+                instance_type=record.type,
+                caller=caller,
             )
             others = [member for member in members if member != own]
             if not others and target.startswith("@"):
@@ -287,6 +293,8 @@ def _admitted(
     database: Reader, record: InstanceRecord, project: str, subject: Subject, config: Mapping[str, str]
 ) -> Transaction:
     """Return what must hold when an instance becomes `subject`, with `config` of its own, in this project. Raises unless that allows it."""
+    if record.stateful:
+        check_state_kept(record.name, record.expanded_devices, subject.devices)
     if project == record.project:
         return project_guard.check_update(database, record, subject.config, subject.devices)
     given = {key: value for key, value in config.items() if not key.startswith("volatile.")}

@@ -15,8 +15,8 @@ from msgspec.structs import replace
 from incus_actors.actors.instances.snapshot_plans import NAME, RESTORE
 from incus_actors.domain import project_limits as limits
 from incus_actors.domain import project_rules as rules
-from incus_actors.domain.instance_config import HELD
-from incus_actors.domain.instances import ProfileLayer, expand_config, expand_devices, is_root_disk
+from incus_actors.domain.instance_config import HELD, SAVED
+from incus_actors.domain.instances import ProfileLayer, check_state_kept, expand_config, expand_devices, is_root_disk
 from incus_actors.domain.leases.leases import MODE
 from incus_actors.domain.project_rules import Subject
 from incus_actors.errors import MemberError
@@ -285,12 +285,15 @@ def check_update(db: Reader, record: InstanceRecord, config: Config, devices: De
 
 def check_profile(db: Reader, owner: str, profile_id: int, layer: ProfileLayer) -> Transaction:
     """Return what must be in the transaction that makes a profile this. Raises MemberError unless every project allows its instances
-    what that makes of them."""
+    what that makes of them, BadRequestError if one would lose room for its saved state."""
     users: dict[str, set[str]] = {owner: set()}
     for name, instance in queries.using_profile(db, profile_id):
         users.setdefault(name, set()).add(instance)
     parts = []
     for name, names in sorted(users.items()):
+        for saved in sorted(names & size_queries.left(db, name, SAVED).keys()):
+            if (record := queries.find(db, name, saved)) is not None:
+                check_state_kept(saved, record.expanded_devices, _with_layer(record, layer).devices)
         project = _project(db, name)
         if project.matters:
             records = [one for one in queries.all_of(db, projects=[name]) if one.name in names] if names else []

@@ -9,13 +9,16 @@ from contextlib import asynccontextmanager
 import pytest
 from instance_kit import machines, served, until
 from memory_kit import MemoryDriver
+from msgspec.structs import replace
 
 from incus_actors.actors.host import INSTANCES_PATH
 from incus_actors.actors.instances.instances import StopAll
 from incus_actors.drivers.base import DriverError, DriverInfo, InstanceSpec, RunState
 from incus_actors.drivers.instances import InstanceDrivers
 from incus_actors.drivers.qemu.memory import FILE, KNOWN
+from incus_actors.errors import BadRequestError
 from incus_actors.model.instances import InstanceSource
+from incus_actors.services.projects.guard import check_profile
 
 pytestmark = pytest.mark.skipif(os.geteuid() != 0, reason="makes volumes with owners: run as root")
 
@@ -108,6 +111,23 @@ async def test_its_memory_must_fit_into_the_room_for_it(machine, api):
         assert (await api("POST", f"{ONE}/snapshots", {"stateful": True}))[1]["err"].endswith(refusal)
     await api("PATCH", ONE, {"devices": {"root": {**root, "size.state": "600MiB"}}})
     assert await change(api, **STOP) == ""
+
+
+async def test_the_room_stays_while_its_memory_is_in_it(machine, api):
+    """Projects count the room."""
+    refusal = '"size.state" can\'t be lowered while instance "v1" has saved state'
+    root = (await api("GET", ONE))[1]["expanded_devices"]["root"]
+    less = {"devices": {"root": {**root, "size.state": "1MiB"}}}
+    assert await change(api, **STOP) == ""
+    assert refusal in (await api("PATCH", ONE, less))[1]
+    record = machine.host.record(machine.database.scalar("SELECT id FROM instances"))
+    profile = machine.database.scalar("SELECT id FROM profiles")
+    with pytest.raises(BadRequestError, match=refusal):
+        check_profile(machine.database, "default", profile, replace(record.layers[0], **less))
+    await machine.add_pool("other")
+    assert refusal in str((await api("POST", ONE, {"migration": True, "pool": "other", **less}))[1])
+    await change(api, action="start")
+    assert (await api("PATCH", ONE, less))[0] == 200
 
 
 async def test_a_host_that_goes_down_keeps_it(machine, api):

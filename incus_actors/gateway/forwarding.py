@@ -43,6 +43,7 @@ _log = logging.getLogger(__name__)
 CONNECT_TIMEOUT_S = 3.0
 KEEPALIVE_S = 30.0  #: below the keep-alive time of our listeners: a request never meets a closing connection
 NOT_READY = "Server isn't ready yet"  #: docs/rest-api.md 18: forwarding to a dead member
+Body = bytes | AsyncIterator[bytes]
 _CHUNK_BYTES = 64 << 10
 _SMALL_BODY_BYTES = 256 << 10
 _HOP_BY_HOP = frozenset(
@@ -180,9 +181,9 @@ class Forwarder:
         return self._offline(member_id)
 
     async def forward(
-        self, request: web.Request, member_id: int, *, body: bytes | None = None, upgrades: int = 0
+        self, request: web.Request, member_id: int, *, body: Body | None = None, upgrades: int = 0
     ) -> web.StreamResponse:
-        """Return that member's answer to this very request, unchanged; give `body` if it was read already. So many
+        """Return that member's answer to this very request, unchanged; give `body` if any of it was read already. So many
         `upgrades` to the same member will follow.
 
         Raises MemberError (500 "Server isn't ready yet") when the member can't be reached; at once and with the
@@ -201,7 +202,7 @@ class Forwarder:
         return 0 if self.detours is None else self.detours.to_leader()
 
     async def detour(
-        self, request: web.Request, member_id: int, *, body: bytes | None = None, upgrades: int = 0
+        self, request: web.Request, member_id: int, *, body: Body | None = None, upgrades: int = 0
     ) -> web.StreamResponse:
         """Return the answer of a member that stands in for this one: it does, or forwards, what we should have.
 
@@ -214,7 +215,7 @@ class Forwarder:
         return await self._pass_on(request, member_id, body=body, upgrades=upgrades)
 
     async def _pass_on(
-        self, request: web.Request, member_id: int, *, body: bytes | None, upgrades: int
+        self, request: web.Request, member_id: int, *, body: Body | None, upgrades: int
     ) -> web.StreamResponse:
         reason = self._offline(member_id)
         if reason:
@@ -229,7 +230,7 @@ class Forwarder:
 
     # -- plain requests -----------------------------------------------------------------------------------------------
 
-    async def _forward_plain(self, request: web.Request, member_id: int, body: bytes | None) -> web.StreamResponse:
+    async def _forward_plain(self, request: web.Request, member_id: int, body: Body | None) -> web.StreamResponse:
         url = self.url(member_id, request.raw_path)
         try:
             with cancelled_when_gone(request):
@@ -245,7 +246,7 @@ class Forwarder:
             _log.info("%s %s: %s", request.method, url, error)
             raise MemberError(f"Lost the connection to the member that worked on the request: {error}") from error
 
-    async def _exchange(self, request: web.Request, url: URL, read: bytes | None) -> web.StreamResponse:
+    async def _exchange(self, request: web.Request, url: URL, read: Body | None) -> web.StreamResponse:
         body = read if read is not None else request.content if request.can_read_body else None
         async with self.session().request(
             request.method,

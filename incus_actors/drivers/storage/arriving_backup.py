@@ -31,15 +31,17 @@ class Beginning(Struct, frozen=True):
     follows: bytes
 
 
-async def look(chunks: AsyncIterator[bytes]) -> tuple[AsyncGenerator[bytes, None], Beginning | None]:
-    """Return all that comes, and how it begins; None for what is small, or doesn't begin with its index."""
+async def look(
+    chunks: AsyncIterator[bytes], *, small: bool = False
+) -> tuple[AsyncGenerator[bytes, None], Beginning | None]:
+    """Return all that comes, and how it begins; None for what doesn't begin with its index, or is small, unless `small` ones count, too."""
     ahead, is_long = bytearray(), False
     async for chunk in chunks:
         ahead += chunk
         if is_long := len(ahead) >= AHEAD_BYTES:
             break
     begun = bytes(ahead)
-    return _after(begun, chunks), await _beginning(begun) if is_long else None
+    return _after(begun, chunks), await _beginning(begun) if is_long or small else None
 
 
 async def _beginning(data: bytes) -> Beginning | None:

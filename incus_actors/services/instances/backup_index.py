@@ -126,6 +126,18 @@ def needs_other(index: bytes) -> bool:
     return not mapping(load_yaml(index).get("config"))
 
 
+def type_in(index: bytes) -> str:
+    """Return the type of the instance in an archive. Raises BadRequestError."""
+    return _type(load_yaml(index))
+
+
+def _type(root: Mapping[str, Any]) -> str:
+    kind = text(root, "type") or "container"
+    if kind not in INSTANCE_TYPES.values():
+        raise BadRequestError(f'Backup of type "{kind}" is not one of an instance')
+    return kind
+
+
 def passes(index: bytes, follows: bytes) -> bool:
     """Return whether an archive can be unpacked while it comes: its index says enough, and what `follows` that is where exports have it, the
     snapshots before the instance. Raises BadRequestError."""
@@ -136,9 +148,7 @@ def passes(index: bytes, follows: bytes) -> bool:
 def load_index(index: bytes, other: bytes = b"") -> InstanceIndex:
     """Return what an uploaded archive says; `other`: its OTHER_INDEX, if needed. Raises BadRequestError."""
     root = load_yaml(index)
-    kind = text(root, "type") or "container"
-    if kind not in INSTANCE_TYPES.values():
-        raise BadRequestError(f'Backup of type "{kind}" is not one of an instance')
+    kind = _type(root)
     config = load_yaml(other) if other else mapping(root.get("config"))
     instance = mapping(config.get("container") or config.get("instance"))
     if not instance:

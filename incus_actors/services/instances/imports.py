@@ -21,7 +21,7 @@ from incus_actors.domain import instances as rules
 from incus_actors.domain.instance_config import HIDDEN_PREFIX, check_config
 from incus_actors.drivers.images.metadata import write_plain
 from incus_actors.drivers.rootfs import MARKER
-from incus_actors.drivers.storage.arriving_backup import ArrivingArchive
+from incus_actors.drivers.storage.arriving_backup import ArrivingArchive, look
 from incus_actors.drivers.storage.backup_files import Archive, Chunks
 from incus_actors.drivers.storage.base import BACKUP, backup_prefix
 from incus_actors.drivers.storage.specs import VolumeSpec
@@ -31,7 +31,14 @@ from incus_actors.model.architectures import number_of
 from incus_actors.model.caller import Caller
 from incus_actors.model.instances import InstanceSource, InstancesPost
 from incus_actors.model.transaction import Transaction, joined
-from incus_actors.services.instances.backup_index import OTHER_INDEX, InstanceIndex, load_index, needs_other, passes
+from incus_actors.services.instances.backup_index import (
+    OTHER_INDEX,
+    InstanceIndex,
+    load_index,
+    needs_other,
+    passes,
+    type_in,
+)
 from incus_actors.services.instances.create import CheckedRequest, InstanceCreator
 from incus_actors.services.instances.origins import Origin
 from incus_actors.services.instances.placement import InstancePlacer
@@ -70,15 +77,23 @@ class InstanceImportService:
         self.save_upload = store.save_upload
         self._store = store
 
-    async def member_for(self, project: str, name: str, target: str, caller: Caller) -> int:
-        """Return the member that is to have a new instance, 0 if it is this one: whoever is asked has it if that may be.
+    async def member_for(
+        self, project: str, name: str, target: str, archive: AsyncIterator[bytes], caller: Caller
+    ) -> tuple[int, AsyncIterator[bytes]]:
+        """Return the member that is to have a new instance, 0 if it is this one: whoever is asked has it if that may be. And all of the
+        archive, whose beginning may have been read for that.
 
         Raises as `InstancePlacer.place`.
         """
-        if not target and self._placer.may_have(project):
-            return 0
-        member = (await self._placer.place(target, name, project=project, caller=caller))[0]
-        return 0 if member == self._host.member_id() else member
+        kind = ""
+        if self._placer.types_differ():
+            archive, beginning = await look(archive, small=True)
+            with contextlib.suppress(BadRequestError):  # whoever reads the whole says so
+                kind = "" if beginning is None else await self._store.read_index(type_in, beginning.index)
+        if not target and self._placer.may_have(project, kind):
+            return 0, archive
+        fit = await self._placer.place(target, name, project=project, instance_type=kind or "container", caller=caller)
+        return 0 if fit[0] == self._host.member_id() else fit[0], archive
 
     def check(self, project: str, name: str, pool: str) -> None:
         """Raise what is wrong before an archive has come."""

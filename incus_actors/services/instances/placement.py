@@ -119,8 +119,12 @@ class InstancePlacer:
         """Return who of `members` gets an instance whose member is evacuated, None if nobody has an opinion. Raises MemberError."""
         return None if self.scriptlet is None else await self.scriptlet.evacuation_target(record, members)
 
-    def may_have(self, project: str) -> bool:
-        """Return whether this member may be given an instance of a project without being named."""
+    def types_differ(self) -> bool:
+        """Return whether some member runs a type of instances that another one doesn't."""
+        return self._clustered() and len({one.instance_types for one in self._members.candidates()}) > 1
+
+    def may_have(self, project: str, instance_type: str = "") -> bool:
+        """Return whether this member may be given an instance of a project, and of this type if one is given, without being named."""
         if not self._clustered():
             return True
         allowed = allowed_groups(project_guard.config_of(self._host.database(), project))
@@ -128,6 +132,7 @@ class InstancePlacer:
         return any(
             one.member_id == own
             and one.state == MemberState.CREATED
+            and (not instance_type or instance_type in one.instance_types)
             and (allowed is None or bool(one.groups & allowed))
             for one in self._members.candidates()
         )

@@ -89,15 +89,16 @@ class InstanceRequests:
         pool: str,
         target: str,
         archive: AsyncIterator[bytes],
-        pass_on: PassOn[T],
+        pass_on: Callable[[int, AsyncIterator[bytes]], Awaitable[T]],
         caller: Caller,
     ) -> Job | T:
         """Return how an instance is made of an archive, all of which has come by then; `name` and `pool` "" as it says. Or the answer of the
-        member that `target` names."""
+        member that `target` names, or that can run it: `pass_on` is given all of the archive."""
         imports = self._cases.imports
-        member = 0 if caller.forwarded else await imports.member_for(project, name, target, caller)
-        if member:
-            return await pass_on(member)
+        if not caller.forwarded:
+            member, archive = await imports.member_for(project, name, target, archive, caller)
+            if member:
+                return await pass_on(member, archive)
         imports.check(project, name, pool)
         restore = partial(imports.restore, project, name, pool, caller=caller, limited=caller.limited, target=target)
         return Job("Restoring backup", await imports.take(archive, restore), _about(project, name), may_cancel=True)

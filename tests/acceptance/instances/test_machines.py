@@ -174,10 +174,22 @@ def check_refusals(incus, container_image: str) -> None:
         assert incus.fails(*command.split()).endswith(text)
 
 
+def check_imports(incus, file: Path) -> None:
+    """The member that is asked can't run it, and passes it on: whether it has read all of the archive to find that out, or a part."""
+    for compression in ("gzip", "none"):
+        incus("export", "empty", str(file), f"--compression={compression}")
+        incus("import", str(file), "back")
+        assert incus("list", "-f", "csv", "-c", "tL", "back") == "VIRTUAL-MACHINE,m1\n"
+        incus("delete", "back")
+
+
 def test_a_machine_lives_like_a_container(incus, cluster, machine, image, tmp_path) -> None:
     here = ["--target=m1"] if has_kvm() else []  # else placement must find the only member that can
-    wait_for(lambda: incus.run("init", "empty", "--empty", "--vm", *here).returncode == 0, "m1 says what it can")
+    empty = ("init", "empty", "--empty", "--vm", "-d", "root,size=4MiB", *here)
+    wait_for(lambda: incus.run(*empty).returncode == 0, "m1 says what it can")
     check_refusals(incus, image)
+    if not here:
+        check_imports(incus, tmp_path / "backup")
     keys = [word for item in machine.config().items() for word in ("-c", "=".join(item))]
     incus("init", "vm", "v1", "--vm", *here, "-d", "root,size=64MiB", *keys, timeout=BOOT_S)
     web = f"{cluster.members[0].address}:8080"

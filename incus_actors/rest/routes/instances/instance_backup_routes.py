@@ -6,6 +6,7 @@ rule, nor a whole archive in memory.
 
 from __future__ import annotations
 
+from collections.abc import AsyncIterator
 from typing import TYPE_CHECKING, Any
 
 from aiohttp import hdrs, web
@@ -94,12 +95,12 @@ async def export_backup(request: web.Request) -> web.StreamResponse:
 
 async def post_upload(request: web.Request) -> web.StreamResponse:
     """Make an instance of an uploaded archive (POST /1.0/instances with bytes instead of JSON), here or on the member that
-    ?target= names."""
+    is to have it."""
     name, pool = request.headers.get("X-Incus-name", ""), request.headers.get("X-Incus-pool", "")
     target, archive = request.query.get("target", ""), request.content.iter_chunked(CHUNK_BYTES)
 
-    async def pass_on(member: int) -> web.StreamResponse:
-        return await gateway(request).forwarder.forward(request, member)
+    async def pass_on(member: int, whole: AsyncIterator[bytes]) -> web.StreamResponse:
+        return await gateway(request).forwarder.forward(request, member, body=whole)
 
     return begin(
         request,

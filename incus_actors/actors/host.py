@@ -39,6 +39,7 @@ from incus_actors.drivers.networks.dnsmasq import Lease
 from incus_actors.drivers.rsync import Wire
 from incus_actors.drivers.storage.base import StorageDriver
 from incus_actors.drivers.storage.generations import Generations
+from incus_actors.drivers.storage.pool_threads import on_pool
 from incus_actors.drivers.storage.specs import PoolSpec, VolumeSpec
 from incus_actors.errors import ApiError, BadRequestError, ConflictError, NotFoundError, UnavailableError
 from incus_actors.model.caller import Caller
@@ -333,10 +334,10 @@ class Host(Struct, dict=True):
         pool = self.pool(found or device.get("pool", ""))
         return VolumeSpec(pool_spec(pool), record.name, record.project, record.type, volume_config(device))
 
-    def check_new(self, volume: VolumeSpec) -> None:
+    async def check_new(self, volume: VolumeSpec) -> None:
         """Raise ConflictError if the files of a volume to be are there already. To be asked before there is a plan: one that fails
         removes what it was to make, and must not remove what others have left."""
-        if self.storage[volume.pool.driver].has_volume(volume):
+        if await on_pool(self.storage[volume.pool.driver].has_volume, volume):
             raise ConflictError(
                 f'Volume "{volume.name}" already exists in storage pool "{volume.pool.name}"',
                 remedy="nothing in the cluster's database uses it: move its files away, or remove them",

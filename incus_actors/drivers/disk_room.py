@@ -13,6 +13,7 @@ from collections.abc import AsyncGenerator, AsyncIterable, Coroutine
 from pathlib import Path
 from typing import Any, Final
 
+from incus_actors.drivers.storage.pool_threads import on_pool
 from incus_actors.tasks import spawn
 
 RESERVE_BYTES_MAX: Final = 1 << 30  #: of smaller disks it is a tenth
@@ -37,7 +38,7 @@ async def with_room(chunks: AsyncIterable[bytes], directory: Path) -> AsyncGener
         unseen += len(piece)
         if unseen >= LOOK_EVERY_BYTES:
             unseen = 0
-            await asyncio.to_thread(check_room, directory)
+            await on_pool(check_room, directory)
         yield piece
 
 
@@ -69,7 +70,7 @@ async def while_room(work: Coroutine[Any, Any, object], directory: Path) -> None
     running = spawn(outcome(), name=f"write in {directory}")
     try:
         while not running.done():
-            await asyncio.to_thread(check_room, directory)
+            await on_pool(check_room, directory)
             await asyncio.wait({running}, timeout=LOOK_EVERY_S)
         if (failure := running.result()) is not None:
             raise failure

@@ -6,7 +6,6 @@ instance drivers' `measure`, a dozen small files for each instance; must never s
 
 from __future__ import annotations
 
-import asyncio
 import contextlib
 import os
 from collections.abc import Iterator, Mapping
@@ -19,6 +18,7 @@ from incus_actors.drivers import cgroups
 from incus_actors.drivers.base import NetworkInterface, RunState
 from incus_actors.drivers.cgroups import CgroupLayout
 from incus_actors.drivers.storage import mounts
+from incus_actors.drivers.storage.pool_threads import on_pool
 
 #: Words of memory.stat in version 1 (of the group and those below it) and version 2 → names that Prometheus knows.
 _MEMORY_V1 = {
@@ -224,7 +224,7 @@ def device_name(number: str) -> str:
 
 async def file_system(root: Path) -> FileSystem | None:
     """Return what a directory is on, None if it isn't there. Asked in a thread: a disk that hangs must not hold up the daemon."""
-    return await asyncio.to_thread(_file_system, root)
+    return await on_pool(_file_system, root)
 
 
 def _file_system(root: Path) -> FileSystem | None:

@@ -7,7 +7,6 @@ or wait at a pipe that somebody has put into the marker's place.
 
 from __future__ import annotations
 
-import asyncio
 import os
 import stat
 from pathlib import Path
@@ -15,6 +14,7 @@ from pathlib import Path
 from incus_actors.drivers.base import DriverError
 from incus_actors.drivers.child import run_helper
 from incus_actors.drivers.storage import mounts
+from incus_actors.drivers.storage.pool_threads import on_pool
 
 MARKER = "idmap"  #: the file in a volume that says which ids its files have on disk
 IDS = 1_000_000_000  #: that an instance can have
@@ -32,8 +32,8 @@ class RootfsOwners:
     async def idmapped_mounts(self, directory: Path) -> bool:
         """Return whether the file system of `directory` can be mounted with an id map here; asks once."""
         # The table of mounts can't be read while the kernel copies it for a container that starts
-        found = await asyncio.to_thread(mounts.holding, directory)
-        device = str(directory.stat().st_dev) if found is None else f"{found.device} {found.kind} {found.point}"
+        found = await on_pool(mounts.holding, directory)
+        device = f"{found.device} {found.kind} {found.point}" if found else str((await on_pool(directory.stat)).st_dev)
         if found is not None and found.kind in _ZFS:
             device = found.kind
         if device not in self._idmapped:
@@ -48,10 +48,10 @@ class RootfsOwners:
     async def ensure(self, volume: Path, base: tuple[int, int]) -> None:
         """Make the files' owners on disk start at `base`. An interrupted run is simply repeated."""
         marker = volume / MARKER
-        current = _read_marker(marker)
+        current = await on_pool(_read_marker, marker)
         if current == base:
             if base != (0, 0):  # a volume out of an archive may be closed to all but root of the host
-                _open_to(volume, base)
+                await on_pool(_open_to, volume, base)
             return
         await run_helper(
             "rootfs_helper",
@@ -66,11 +66,11 @@ class RootfsOwners:
             ],
             timeout_s=_SHIFT_TIMEOUT_S,
         )
-        _open_to(volume, base)
+        await on_pool(_open_to, volume, base)
         temporary = volume / f"{MARKER}.new"
-        temporary.unlink(missing_ok=True)
+        await on_pool(temporary.unlink, missing_ok=True)
         flags = os.O_WRONLY | os.O_CREAT | os.O_EXCL | os.O_NOFOLLOW | os.O_CLOEXEC
-        with os.fdopen(os.open(temporary, flags, 0o644), "w") as file:
+        with os.fdopen(await on_pool(os.open, temporary, flags, 0o644), "w") as file:
             file.write(f"{base[0]} {base[1]}\n")
         temporary.replace(marker)
 

@@ -7,7 +7,6 @@ belongs to the instance, we write as root.
 
 from __future__ import annotations
 
-import asyncio
 import contextlib
 import errno
 import os
@@ -19,6 +18,7 @@ from msgspec import Struct, structs
 
 from incus_actors.drivers.base import InstanceSpec
 from incus_actors.drivers.helpers import bounded_yaml
+from incus_actors.drivers.storage.pool_threads import on_pool
 from incus_actors.drivers.template_language import TemplateContext, UnsupportedTemplateError, render_all
 from incus_actors.durable import sync_directory
 
@@ -75,7 +75,7 @@ async def apply_pending(spec: InstanceSpec, owner: tuple[int, int]) -> list[str]
                 skipped.append(f"template of {file.path} left out: {error}")
         applied(spec)
 
-    await asyncio.to_thread(write)
+    await on_pool(write)
     return skipped
 
 
@@ -84,7 +84,7 @@ async def pending_files(spec: InstanceSpec) -> tuple[list[PendingFile], list[str
 
     Raises OSError only for the marker itself.
     """
-    due, skipped = await asyncio.to_thread(_due, spec)
+    due, skipped = await on_pool(_due, spec)
     rendered = await render_all({file.path: (file.text, context) for file, context in due})
     skipped += [f"template of {path} left out: {reason}" for path, reason in rendered.wrong.items()]
     texts = rendered.texts

@@ -20,6 +20,7 @@ from incus_actors.actors.plans.plans import Plans
 from incus_actors.actors.runtime.system import ActorSystem
 from incus_actors.domain.leases.takeover import rehearse
 from incus_actors.drivers.storage.mounts import has_failed
+from incus_actors.drivers.storage.pool_threads import on_pool
 from incus_actors.errors import ApiError
 from incus_actors.model.features import FAILED_DISKS_ARE_LEFT
 from incus_actors.state.queries import leases
@@ -37,10 +38,10 @@ async def watch_pools(host: Host, system: ActorSystem, sender: CopySender) -> No
         await sender.busy.wait()
         await asyncio.sleep(LOOK_S)
         paths = {one: host.storage[volume.pool.driver].volume_path(volume) for one, volume in sender.volumes().items()}
-        suspects = await asyncio.to_thread(_failed, paths)
+        suspects = await on_pool(_failed, paths)
         if suspects and host.consensus().status().feature_level >= FAILED_DISKS_ARE_LEFT:
             await asyncio.sleep(CONFIRM_S)
-            failed = await asyncio.to_thread(_failed, suspects)
+            failed = await on_pool(_failed, suspects)
             targets = _successors(host, sender, failed)
             await asyncio.gather(*(_abandon(host, system, one, target) for one, target in targets.items()))
 

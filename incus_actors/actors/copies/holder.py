@@ -25,6 +25,7 @@ from incus_actors.domain.leases.leases import SHARED
 from incus_actors.drivers.base import RunStatus
 from incus_actors.drivers.storage.generations import Generations, part_of
 from incus_actors.drivers.storage.mounts import has_failed
+from incus_actors.drivers.storage.pool_threads import on_pool
 from incus_actors.drivers.storage.specs import PoolSpec, VolumeSpec
 from incus_actors.drivers.storage.volume_frames import Unpacking
 from incus_actors.errors import UNREADABLE, ApiError, MemberError
@@ -102,7 +103,7 @@ class CopyHolder:
         volume = self._host.volume_of(record)
         generations = self._host.generations(volume.pool)
         if generations is None:
-            has_volume = self._host.storage[volume.pool.driver].has_volume(volume)
+            has_volume = await on_pool(self._host.storage[volume.pool.driver].has_volume, volume)
             return "" if is_true(volume.pool.config.get(SHARED)) and has_volume else None
         own = of(key_of(record.id, record.created_at), await generations.there(volume.pool))
         return newest(own) or None
@@ -195,7 +196,7 @@ class CopyHolder:
                 coming.cancel()  # whoever sent that is gone
         async with self._alone([record.id]):
             driver = host.storage[volume.pool.driver]
-            if driver.has_volume(volume):
+            if await on_pool(driver.has_volume, volume):
                 with host.database().snapshot() as snapshot:
                     standing = leases.standing(snapshot, record.id)
                 if standing is not None and standing.came_from == host.member_id():
@@ -217,7 +218,7 @@ class CopyHolder:
         for key, other in self._attached(record).items():
             if await generations.made_s(other.pool, part_of(name, key)) is None:
                 raise MemberError(f'The copy of "{record.name}" is from before volume "{other.name}" was attached')
-            if self._host.storage[other.pool.driver].has_volume(other):
+            if await on_pool(self._host.storage[other.pool.driver].has_volume, other):
                 await self._put_aside(record, other, key)
 
     async def _take_attached(self, record: InstanceRecord, generations: Generations, name: str) -> None:
@@ -247,7 +248,7 @@ class CopyHolder:
             return ""  # it is about to come here, or nobody has begun it elsewhere
         volume = host.volume_of(record)
         driver = host.storage[volume.pool.driver]
-        if self._host.generations(volume.pool) is None or not driver.has_volume(volume):
+        if self._host.generations(volume.pool) is None or not await on_pool(driver.has_volume, volume):
             return ""
         if host.status(record) is not RunStatus.STOPPED:
             if host.leases.holds(record.id):
@@ -255,10 +256,10 @@ class CopyHolder:
             _log.warning("%s runs on another member now: it is ended here", record.name)
             await host.driver.stop(host.status_spec(record), force=True)
             await host.guests.closed(record.id)
-        if await asyncio.to_thread(has_failed, driver.volume_path(volume)):
+        if await on_pool(has_failed, driver.volume_path(volume)):
             return f'the disk of storage pool "{volume.pool.name}" has failed'
         for key, other in {**self._attached(record), **await self._detached(record, volume.pool)}.items():
-            if driver.has_volume(other):
+            if await on_pool(driver.has_volume, other):
                 await self._put_aside(record, other, key)
         await self._put_aside(record, volume)  # last: as long as it is here, all of this is tried again
         return ""
@@ -283,7 +284,9 @@ class CopyHolder:
         found = {}
         for row in rows:
             key, volume = key_of(row.id, row.created_at), spec_of(self._host, row)
-            if (row.project_id, row.name) in here or not self._host.storage[pool.driver].has_volume(volume):
+            if (row.project_id, row.name) in here or not await on_pool(
+                self._host.storage[pool.driver].has_volume, volume
+            ):
                 continue
             if await generations.made_s(pool, part_of(base, key)) is not None:
                 found[key] = volume
@@ -371,7 +374,7 @@ class CopyHolder:
         named = queries.location_of(host.database(), volume.project, volume.name)
         used = named is not None and named.node_id == host.member_id()
         used = used or (record is not None and record.name == volume.name)  # that is seen to with its copies
-        there = host.storage[volume.pool.driver].has_volume(volume)
+        there = await on_pool(host.storage[volume.pool.driver].has_volume, volume)
         if there and not used and set(await generations.whose(volume)) == {key}:
             await self._end(instance_id, volume)
             _log.warning('"%s" is no more since this member was away: what it has left here goes', volume.name)

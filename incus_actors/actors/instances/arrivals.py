@@ -171,7 +171,7 @@ class ArrivalsActor(Actor):
         await disks.look(host, message.project, {}, record.expanded_devices)
         plans = Plans(host, self.context.system)
         await finish_leftovers(host, plans, new.project_id, new.name)
-        await asyncio.to_thread(host.check_new, volume)
+        await host.check_new(volume)
         with plans.new("volume.create") as plan:
             try:
                 outcome = await plans.begin(plan, transactions.create(new))

@@ -22,6 +22,7 @@ from incus_actors.domain.leases.settings import heals
 from incus_actors.domain.project_rules import allowed_groups
 from incus_actors.drivers.networks import links
 from incus_actors.drivers.storage.base import StorageDriver
+from incus_actors.drivers.storage.pool_threads import on_pool
 from incus_actors.errors import MemberError
 from incus_actors.state.queries import cluster, projects
 from incus_actors.state.queries import instances as queries
@@ -113,7 +114,7 @@ class SharedPools:
         await self._system.ref(STORAGE_PATH).ask(
             ActivateVolume(volume), deadline_s=WORK_S
         )  # the start sees to those that are attached
-        if not self._host.storage[volume.pool.driver].has_volume(volume):
+        if not await on_pool(self._host.storage[volume.pool.driver].has_volume, volume):
             raise MemberError(f'There is no copy of "{record.name}" in storage pool "{volume.pool.name}"')
         return ""
 

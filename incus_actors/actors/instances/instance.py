@@ -427,7 +427,7 @@ class InstanceActor(Actor):
             raise BadRequestError("Renaming of running instance not allowed")
         plans = Plans(self._host, self.context.system)
         await finish_leftovers(self._host, plans, record.project_id, message.name)
-        self._host.check_new(replace(self._host.volume_of(record), name=message.name))
+        await self._host.check_new(replace(self._host.volume_of(record), name=message.name))
         with plans.new("instance.rename", record.id, {NAME: message.name}) as plan:
             await plans.begin(plan, transactions.still_here(record.id, record.node_id))
             await plans.run(plan)

@@ -26,6 +26,7 @@ from incus_actors.domain.generations import key_of
 from incus_actors.drivers.base import DriverError, Progress, RunStatus
 from incus_actors.drivers.images.base import ImageFiles
 from incus_actors.drivers.storage import backup_files
+from incus_actors.drivers.storage.pool_threads import on_pool
 from incus_actors.drivers.storage.specs import VolumeSpec
 from incus_actors.errors import BadRequestError, NotFoundError
 from incus_actors.model.transaction import NOTHING, Transaction, joined
@@ -142,13 +143,13 @@ class InstancePlans:
     async def _remove_old(self, work: Work) -> None:
         """As long as the new one has its first name: after that what has the old name is the new one."""
         volume, other = self._volumes(work)
-        if self._host.storage[other.pool.driver].has_volume(other):
+        if await on_pool(self._host.storage[other.pool.driver].has_volume, other):
             await self._storage.ask(DeleteVolume(volume), deadline_s=WORK_S)
 
     async def _exchange(self, work: Work) -> Transaction:
         """Give the new volume its name, unless that was done before a crash; return what the new image says."""
         volume, other = self._volumes(work)
-        if self._host.storage[other.pool.driver].has_volume(other):
+        if await on_pool(self._host.storage[other.pool.driver].has_volume, other):
             await self._storage.ask(RenameVolume(other, volume), deadline_s=60)
         record = self._host.record(work.subject_id)
         try:
@@ -170,14 +171,14 @@ class InstancePlans:
         """Nothing has moved as long as the old name has its files: what has the new one then is somebody else's."""
         record = self._host.record(work.subject_id)
         volume = self._host.volume_of(record)
-        if not self._host.storage[volume.pool.driver].has_volume(volume):
+        if not await on_pool(self._host.storage[volume.pool.driver].has_volume, volume):
             await self._give_name(replace(record, name=work.details[NAME]), record)
 
     async def _give_name(self, old: InstanceRecord, new: InstanceRecord) -> None:
         """Move files and directories; those that an earlier life has moved are where they belong."""
         pool = self._host.volume_of(self._host.record(old.id)).pool
         was, will = (VolumeSpec(pool, one.name, one.project, old.type) for one in (old, new))
-        if self._host.storage[pool.driver].has_volume(was):
+        if await on_pool(self._host.storage[pool.driver].has_volume, was):
             await self._storage.ask(RenameVolume(was, will), deadline_s=60)
         before, after = self._host.status_spec(old), self._host.status_spec(new)
         await self._host.driver.rename(before, replace(after, volume_dir=self._host.volume_path(will)))

@@ -24,6 +24,7 @@ from incus_actors.actors.runtime.system import ActorSystem
 from incus_actors.consensus.commit import TransactionConflictError
 from incus_actors.drivers.base import RunStatus
 from incus_actors.drivers.storage.mounts import has_failed
+from incus_actors.drivers.storage.pool_threads import on_pool
 from incus_actors.errors import ApiError, ConflictError, MemberError, NotFoundError
 from incus_actors.model.transaction import Transaction, joined
 from incus_actors.state.queries import instance_snapshots as snapshots
@@ -113,7 +114,7 @@ class Beginnings:
             ):  # before it has begun: the leader can still choose another member
                 raise MemberError(f'"{self._host.location()}" can\'t run the instance: {lacking}')
             await self._end_earlier_life(record)
-        elif await asyncio.to_thread(has_failed, self._host.volume_path(self._host.volume_of(record))):
+        elif await on_pool(has_failed, self._host.volume_path(self._host.volume_of(record))):
             raise MemberError(f'"{self._host.location()}" has given the instance up: its disk has failed')
         began = time.monotonic()
         base = await self.copies.take(record)

@@ -26,6 +26,7 @@ from incus_actors.actors.storage.messages import (
     UndoRefresh,
 )
 from incus_actors.drivers.storage import backup_files
+from incus_actors.drivers.storage.pool_threads import on_pool
 from incus_actors.drivers.storage.specs import VolumeSpec
 from incus_actors.errors import NotFoundError
 from incus_actors.model.transaction import Transaction
@@ -118,11 +119,13 @@ class VolumePlans:
     async def _rename_back(self, work: Work) -> None:
         _, volume = self._volume(work)
         # If our volume is there, what has the new name is somebody else's
-        if not self._host.storage[volume.pool.driver].has_volume(volume):
+        if not await on_pool(self._host.storage[volume.pool.driver].has_volume, volume):
             await self._move(replace(volume, name=work.details[NAME]), volume)
 
     async def _move(self, old: VolumeSpec, new: VolumeSpec) -> None:
-        if self._host.storage[old.pool.driver].has_volume(old):  # else it has its name from an earlier life
+        if await on_pool(
+            self._host.storage[old.pool.driver].has_volume, old
+        ):  # else it has its name from an earlier life
             await self._ask(RenameVolume(old, new))
 
     async def _refresh(self, work: Work) -> Transaction:

@@ -54,6 +54,7 @@ from incus_actors.drivers.images.base import ImageFiles
 from incus_actors.drivers.storage.base import StorageDriver
 from incus_actors.drivers.storage.path_trees import PathTrees
 from incus_actors.drivers.storage.pool_paths import PoolPaths
+from incus_actors.drivers.storage.pool_threads import on_pool
 from incus_actors.drivers.storage.specs import PoolSpec, VolumeSpec
 from incus_actors.errors import UNREADABLE, ApiError, BadRequestError, MemberError
 from incus_actors.state.queries import images as image_queries
@@ -126,7 +127,7 @@ class StorageActor(Actor):
         return self.unhandled(message) if work is None else Later(_answer(work), for_asker=makes)
 
     async def _of_pool(self, message: CreatePool | UpdatePool | DeletePool | PoolUsage | SearchPool) -> object:
-        if isinstance(message, DeletePool) and self._never_made(message.pool):
+        if isinstance(message, DeletePool) and await on_pool(self._never_made, message.pool):
             return None
         driver = self._driver(message.pool)
         match message:

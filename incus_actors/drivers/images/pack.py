@@ -6,7 +6,6 @@ the files' owners on disk: what root of the instance owns belongs to root in the
 
 from __future__ import annotations
 
-import asyncio
 import contextlib
 import tempfile
 from collections.abc import AsyncGenerator, Mapping, Sequence
@@ -21,6 +20,7 @@ from incus_actors.drivers.images.unpack import PACKED_DISK
 from incus_actors.drivers.rootfs import IDS, RootfsOwners
 from incus_actors.drivers.storage.backup_files import compressor, plain_file
 from incus_actors.drivers.storage.base import DISK_FILE
+from incus_actors.drivers.storage.pool_threads import on_pool
 
 DISK_S = 24 * 3600.0  #: the longest that compressing a disk may take
 SQUASHFS = "squashfs"  #: the algorithm that is a file system
@@ -36,18 +36,18 @@ async def pack(volume: Path, metadata: Mapping[str, Any], algorithm: str, beside
     import yaml
 
     disk = volume / DISK_FILE  # of a virtual machine
-    makes_squashfs = algorithm == SQUASHFS and not disk.is_file()  # such a disk is compressed by itself
+    makes_squashfs = algorithm == SQUASHFS and not await on_pool(disk.is_file)  # such a disk is compressed by itself
     packer = compressor("none" if algorithm == SQUASHFS else algorithm)
-    await asyncio.to_thread(beside.mkdir, mode=0o700, parents=True, exist_ok=True)
+    await on_pool(beside.mkdir, mode=0o700, parents=True, exist_ok=True)
     with tempfile.TemporaryDirectory(prefix=INCOMING, dir=beside) as name:
         work = Path(name)
-        (work / "metadata.yaml").write_text(yaml.safe_dump(dict(metadata), sort_keys=True))
+        await on_pool((work / "metadata.yaml").write_text, yaml.safe_dump(dict(metadata), sort_keys=True))
         if makes_squashfs:
             packer = ["sqfstar", "-quiet", "-no-progress", "-comp", "zstd", str(work / SQUASHFS)]
         command = ["tar", "--create", "--file=-", "--numeric-owner", *_ATTRIBUTES]
         command += [f"--use-compress-program={' '.join(packer)}"] if packer else []
-        templates = ["templates"] if (volume / "templates").is_dir() else []
-        if disk.is_file():
+        templates = ["templates"] if await on_pool((volume / "templates").is_dir) else []
+        if await on_pool(disk.is_file):
             convert = ("qemu-img", "convert", "-f", "raw", "-O", "qcow2", "-c", str(disk), str(work / PACKED_DISK))
             within = Within((work,), (disk,), patient=True)
             await while_room(commands.run(*convert, timeout_s=DISK_S, within=within), work)
@@ -79,7 +79,7 @@ async def _output(command: Sequence[str], volume: Path, work: Path, file: Path |
 
 async def _owner_maps(volume: Path, work: Path) -> list[str]:
     """Return the options that give files their owners inside, nothing where they have them on disk."""
-    bases = RootfsOwners().on_disk(volume)
+    bases = await on_pool(RootfsOwners().on_disk, volume)
     if bases == (0, 0):
         return []
     found = bytearray()
@@ -95,6 +95,6 @@ async def _owner_maps(volume: Path, work: Path) -> list[str]:
     for kind, option, base in (("u", "owner-map", bases[0]), ("g", "group-map", bases[1])):
         ids = sorted(int(one[1:]) for one in owners if one[:1] == kind.encode())
         lines = [f"+{id_} +{id_ - base}\n" for id_ in ids if base <= id_ < base + IDS]
-        await asyncio.to_thread((work / option).write_text, "".join(lines))
+        await on_pool((work / option).write_text, "".join(lines))
         options.append(f"--{option}={work / option}")
     return options

@@ -13,7 +13,7 @@ import signal
 import subprocess
 import tempfile
 import uuid
-from collections.abc import Callable, Sequence
+from collections.abc import Awaitable, Callable, Sequence
 from pathlib import Path
 from typing import IO
 
@@ -26,6 +26,7 @@ from incus_actors.drivers.images.base import ImageFiles
 from incus_actors.drivers.images.files import INCOMING
 from incus_actors.drivers.images.metadata import remove_notes
 from incus_actors.drivers.storage.base import DISK_FILE
+from incus_actors.drivers.storage.pool_threads import listed, on_pool
 from incus_actors.drivers.storage.sizes import check_beside
 from incus_actors.drivers.templates import mark
 
@@ -54,22 +55,22 @@ async def unpack(image: ImageFiles, target: Path, progress: Progress | None) -> 
     if image.rootfs_format == "qcow2" and image.rootfs_file is not None:
         await disk_of(image.rootfs_file, target, progress)
         await check_beside(target, {})
-        _close(target)
+        await on_pool(_close, target)
         return
-    if packed.is_file() and not packed.is_symlink():
+    if await on_pool(packed.is_file) and not await on_pool(packed.is_symlink):
         if arrival is not None:
             raise DriverError("A disk is made of a whole image only: its header has not been checked yet")
         await disk_of(packed, target, progress)
-        packed.unlink()
+        await on_pool(packed.unlink)
         await check_beside(target, {})
-        _close(target)
+        await on_pool(_close, target)
         return
     rootfs = target / "rootfs"
     if image.rootfs_file is not None:
-        if rootfs.is_symlink():
+        if await on_pool(rootfs.is_symlink):
             raise DriverError("Failed to unpack the image: it has no root file system")
-        rootfs.mkdir(mode=0o755, exist_ok=True)
-        if any(rootfs.iterdir()):  # a link in there would lead the next unpacker, who is root, to the host's files
+        await on_pool(rootfs.mkdir, mode=0o755, exist_ok=True)
+        if any(await listed(rootfs)):  # a link in there would lead the next unpacker, who is root, to the host's files
             raise DriverError("Failed to unpack the image: there is a rootfs in the metadata of a split image")
         if image.rootfs_format == "squashfs":
             command = _unsquashfs(rootfs)
@@ -77,9 +78,9 @@ async def unpack(image: ImageFiles, target: Path, progress: Progress | None) -> 
             file = image.rootfs_file if arrival is None else Path(f"/proc/self/fd/{arrival.file}")
             command = _tar(rootfs, sniff(file)[1], "")
         await _extract(command, rootfs, image.rootfs_file, progress, arrival)
-    if rootfs.is_symlink() or not rootfs.is_dir():
+    if await on_pool(rootfs.is_symlink) or not await on_pool(rootfs.is_dir):
         raise DriverError("Failed to unpack the image: it has no root file system")
-    _close(target)
+    await on_pool(_close, target)
 
 
 async def _both_parts(image: ImageFiles, target: Path, progress: Progress | None) -> None:
@@ -101,20 +102,20 @@ async def disk_of(source: Path, target: Path, progress: Progress | None) -> None
     """Make the raw disk in `target` that a qcow2 holds: the program sees no other file, whatever a header names. Raises
     DriverError, also for a few bytes that become a disk full."""
     disk, loop = target / DISK_FILE, asyncio.get_running_loop()
-    disk.unlink(missing_ok=True)  # the metadata may have brought one: a link, or something that blocks
-    allowed = DEFAULT_LIMITS.bytes_in(source.stat().st_size)
+    await on_pool(disk.unlink, missing_ok=True)  # the metadata may have brought one: a link, or something that blocks
+    allowed = DEFAULT_LIMITS.bytes_in((await on_pool(source.stat)).st_size)
     began = loop.time()
 
-    def look() -> None:
-        done = disk.stat().st_blocks * 512 if disk.exists() else 0
+    async def look(_pid: int) -> None:
+        done = await on_pool(lambda: disk.stat().st_blocks * 512 if disk.exists() else 0)
         if done > allowed:
             raise DriverError(_TOO_MUCH)
         if progress is not None:
             progress(ProgressReport(done, None, int(done / max(loop.time() - began, 1e-3))))
 
     command = ["qemu-img", "convert", "-f", "qcow2", "-O", "raw", "-t", "writeback", str(source), str(disk)]
-    await _run(program(command, Within((target,), (source,))), lambda _pid: look())
-    disk.chmod(0o600)
+    await _run(program(command, Within((target,), (source,))), look)
+    await on_pool(disk.chmod, 0o600)
 
 
 def can_unpack_early() -> bool:
@@ -145,7 +146,7 @@ async def _extract(
 ) -> None:
     """Run an unpacker, for which nothing of the host exists but the archive and the directory that it fills; how much it has read
     is the progress. Raises DriverError, also for a few bytes that become a disk full."""
-    loop, total = asyncio.get_running_loop(), arrival.size_bytes if arrival else source.stat().st_size
+    loop, total = asyncio.get_running_loop(), arrival.size_bytes if arrival else (await on_pool(source.stat)).st_size
     began = loop.time()
 
     def report(done: int) -> None:
@@ -155,35 +156,39 @@ async def _extract(
 
     allowed = DEFAULT_LIMITS.bytes_in(total) if total else DEFAULT_LIMITS.unpacked_bytes_max
 
-    def look(pid: int) -> None:
-        if _written(pid) > allowed:
+    async def look(pid: int) -> None:
+        if await on_pool(_written, pid) > allowed:
             raise DriverError(_TOO_MUCH)
-        if (position := _position(pid, source)) < data_end:
+        if (position := await on_pool(_position, pid, source)) < data_end:
             report(position)
 
     if arrival is None:
         by_name = command("-")[0] != "tar"
-        data_end = _tables_of(source) if by_name else total + 1
-        with source.open("rb") as file:
+        data_end = await on_pool(_tables_of, source) if by_name else total + 1
+        with await on_pool(source.open, "rb") as file:
             words = program(command(str(source) if by_name else "-"), Within((target,), (source,)))
             await _run(words, look, stdin=subprocess.DEVNULL if by_name else file)
         report(total)
         return
     place = arrival.directory / f"{INCOMING}{uuid.uuid4().hex}.archive"  # removed at the next start, if we can't
-    place.touch(0o600, exist_ok=False)
+    await on_pool(place.touch, 0o600, exist_ok=False)
     try:
         numbers = (os.getpid(), arrival.file, arrival.progress, arrival.size_bytes, allowed)
         unpacker = Within((target,), (place,)).words(program(command(str(place))))
         words = helper_argv("arriving_helper", *map(str, numbers), str(place), *unpacker)
-        await _run(words, lambda _pid: report(arrival.read_bytes()), descriptors=(arrival.file, arrival.progress))
+
+        async def tell(_pid: int) -> None:
+            report(arrival.read_bytes())
+
+        await _run(words, tell, descriptors=(arrival.file, arrival.progress))
     finally:
-        place.unlink(missing_ok=True)
+        await on_pool(place.unlink, missing_ok=True)
     report(total)
 
 
 async def _run(
     words: Sequence[str],
-    look: Callable[[int], None],
+    look: Callable[[int], Awaitable[None]],
     *,
     stdin: int | IO[bytes] = subprocess.DEVNULL,
     descriptors: Sequence[int] = (),
@@ -197,7 +202,7 @@ async def _run(
                     code = await asyncio.wait_for(child.wait(), _REPORT_EVERY_S)
                     break
                 except TimeoutError:
-                    look(child.pid)
+                    await look(child.pid)
         except BaseException:
             child.kill(signal.SIGTERM if descriptors else signal.SIGKILL)  # that helper takes the unpacker with it
             await child.wait()

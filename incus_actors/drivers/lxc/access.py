@@ -17,6 +17,7 @@ from incus_actors.drivers.exec_session import HelperExecSession
 from incus_actors.drivers.file_access import Command, FileHelper, FileHelpers, map_fields, owner_fields
 from incus_actors.drivers.lxc.host import LxcHost
 from incus_actors.drivers.lxc.running import RunningContainer
+from incus_actors.drivers.storage.pool_threads import on_pool
 from incus_actors.errors import BadRequestError
 
 _REFUSED = "Failed to attach to the console"  #: said by lxc_helper.py: liblxc gives no reason
@@ -43,7 +44,7 @@ async def open_files(
             given.append(("group", str(group)))
         return await helpers.begin(spec.instance_dir, command, given, pidfd=running.init_pidfd)
     mapped = () if spec.privileged else (spec.idmap or idmap.default_idmap())
-    map_mount = bool(mapped) and host.owners.on_disk(spec.volume_dir) == (0, 0)
+    map_mount = bool(mapped) and await on_pool(host.owners.on_disk, spec.volume_dir) == (0, 0)
     given = [
         *owner_fields(own_users=bool(mapped)),
         ("rootfs", str(spec.rootfs)),

@@ -53,6 +53,7 @@ from incus_actors.drivers.lxc.start import Starter
 from incus_actors.drivers.measured import Measured, file_system
 from incus_actors.drivers.networks.network_helper import NetworkHelper
 from incus_actors.drivers.spares import Forks
+from incus_actors.drivers.storage.pool_threads import on_pool
 from incus_actors.errors import UNREADABLE, ApiError, BadRequestError
 from incus_actors.tasks import spawn
 
@@ -146,7 +147,7 @@ class LxcDriver:
                 cgroups.bound(self._host.layout, running.group)
             lxc_disks.note_started(given)
             try:
-                await throttles.apply(self._host.layout, running.group, {}, throttles.wanted(spec))
+                await throttles.apply(self._host.layout, running.group, {}, await on_pool(throttles.wanted, spec))
                 await lxc_devices.begun(spec, running.init.pid)
             except DriverError:
                 await self.stop(spec, force=True)
@@ -232,7 +233,7 @@ class LxcDriver:
             except (OSError, DriverError) as error:
                 log.warning("%s: its limits can't be written: %s", spec.name, error)
                 raise DriverError("setting cgroup item for the container failed") from error
-            old, new = throttles.wanted(running.spec), throttles.wanted(spec)
+            old, new = await on_pool(throttles.wanted, running.spec), await on_pool(throttles.wanted, spec)
             await throttles.apply(self._host.layout, running.group, old, new)
             running.spec = spec
 
@@ -354,7 +355,7 @@ class LxcDriver:
         if self._find(spec) is not None:
             raise InstanceBusyError("Renaming of running instance not allowed")
         await self._files.end(spec.instance_dir)
-        rename_directories(spec, new)
+        await on_pool(rename_directories, spec, new)
 
     async def delete(self, spec: InstanceSpec) -> None:
         """Remove all that the driver keeps for a stopped instance (not its volume). Idempotent."""

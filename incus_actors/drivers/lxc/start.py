@@ -22,6 +22,7 @@ from incus_actors.drivers.lxc.config import lxc_config
 from incus_actors.drivers.lxc.host import LxcHost, load_modules, require_parents
 from incus_actors.drivers.networks.network_helper import NetworkHelper
 from incus_actors.drivers.spares import Spares
+from incus_actors.drivers.storage.pool_threads import on_pool
 from incus_actors.drivers.templates import apply_pending
 from incus_actors.model.config_values import is_true
 
@@ -40,14 +41,16 @@ class Starter:
     async def prepare(self, spec: InstanceSpec) -> None:
         """Make the volume fit to start: owners for the id map (unless the mount maps them), directories."""
         make_directories(spec)
-        if spec.rootfs.is_symlink() or not spec.rootfs.is_dir():  # a link would make the host its root
+        # A link would make the host its root
+        if await on_pool(spec.rootfs.is_symlink) or not await on_pool(spec.rootfs.is_dir):
             raise DriverError(f"The root file system of {spec.name} is missing: {spec.rootfs}")
         base = (0, 0)
         if not spec.privileged and not await self._host.owners.idmapped_mounts(spec.volume_dir):
             if spec.config.get("raw.idmap"):
                 raise DriverError("raw.idmap needs a storage pool whose file system can be mounted with an id map")
             base = idmap.host_base(spec.idmap or idmap.default_idmap())
-        if base != self._host.owners.on_disk(spec.volume_dir) and is_true(spec.config.get("security.protection.shift")):
+        protected = is_true(spec.config.get("security.protection.shift"))
+        if protected and base != await on_pool(self._host.owners.on_disk, spec.volume_dir):
             raise DriverError("Container is protected against filesystem shifting")
         await self._host.owners.ensure(spec.volume_dir, base)
 
@@ -58,7 +61,7 @@ class Starter:
         await require_parents(spec)
         idmap.check_given(spec.idmap)
         await load_modules(spec.config.get("linux.kernel_modules", ""))
-        for line in await apply_pending(spec, self._host.owners.on_disk(spec.volume_dir)):
+        for line in await apply_pending(spec, await on_pool(self._host.owners.on_disk, spec.volume_dir)):
             log.warning("%s: %s", spec.name, line)
         facts = await self._host.facts(spec)
         items = lxc_config(spec, facts)

@@ -39,6 +39,7 @@ from incus_actors.drivers.instance_directories import make_directories, remove_d
 from incus_actors.drivers.measured import Measured, file_system, of_state
 from incus_actors.drivers.process.running import RunningProcess, interfaces_of, signal_process
 from incus_actors.drivers.processes import ProcessIdentity
+from incus_actors.drivers.storage.pool_threads import on_pool
 from incus_actors.drivers.templates import apply_pending
 from incus_actors.errors import BadRequestError
 
@@ -94,7 +95,7 @@ class ProcessDriver(ExitWatches[RunningProcess]):
     async def prepare(self, spec: InstanceSpec) -> None:
         """Make directories; find out what isolation there is."""
         make_directories(spec)
-        if not spec.rootfs.is_dir():
+        if not await on_pool(spec.rootfs.is_dir):
             raise DriverError(f"The root file system of {spec.name} is missing: {spec.rootfs}")
         await self._probe()
 
@@ -308,7 +309,7 @@ class ProcessDriver(ExitWatches[RunningProcess]):
         """A stopped instance gets a new name or project."""
         if self._find(spec) is not None:
             raise InstanceBusyError("Renaming of running instance not allowed")
-        rename_directories(spec, new)
+        await on_pool(rename_directories, spec, new)
 
     async def delete(self, spec: InstanceSpec) -> None:
         """Remove all that the driver keeps for a stopped instance. Idempotent."""

@@ -7,7 +7,6 @@ than this very machine.
 
 from __future__ import annotations
 
-import asyncio
 import json
 import shutil
 from pathlib import Path
@@ -17,6 +16,7 @@ from incus_actors.drivers import commands
 from incus_actors.drivers.base import InstanceSpec
 from incus_actors.drivers.qemu.companions import mounts
 from incus_actors.drivers.qemu.disks import cloud_drive, needs_cloud_drive
+from incus_actors.drivers.storage.pool_threads import on_pool
 from incus_actors.drivers.templates import PendingFile, pending_files
 from incus_actors.security.certificates import make_certificate
 
@@ -42,7 +42,7 @@ async def build(spec: InstanceSpec) -> tuple[Path, list[str]]:
     """Return the image for the next start of a machine, and a line for each template that is left out. Raises DriverError."""
     image = spec.instance_dir / "agent.iso"
     files, skipped = await pending_files(spec)
-    directory = await asyncio.to_thread(_gather, spec, files)
+    directory = await on_pool(_gather, spec, files)
     image.unlink(missing_ok=True)
     program = agent_program()
     places = [f"incus-agent={program}"] if program is not None else []

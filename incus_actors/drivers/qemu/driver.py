@@ -52,6 +52,7 @@ from incus_actors.drivers.qemu.logs import LogKeeper
 from incus_actors.drivers.qemu.running import RunningMachine, process_of
 from incus_actors.drivers.qemu.state import measured_of, state_of
 from incus_actors.drivers.qemu.variables import renew
+from incus_actors.drivers.storage.pool_threads import on_pool
 from incus_actors.drivers.templates import applied
 from incus_actors.errors import BadRequestError
 from incus_actors.tasks import spawn
@@ -137,7 +138,7 @@ class QemuDriver(Migrating, ExitWatches[RunningMachine]):
     ) -> RunningMachine:
         xml = definition(spec, place)
         if place.layout is None:
-            await asyncio.to_thread(renew, spec, place.firmware)
+            await on_pool(renew, spec, place.firmware)
         _, skipped = await drive.build(spec)
         for line in skipped:
             log.warning("%s: %s", spec.name, line)
@@ -159,7 +160,7 @@ class QemuDriver(Migrating, ExitWatches[RunningMachine]):
             if isinstance(error, DriverError):
                 raise DriverError(f'Failed to start instance "{spec.name}": {error}') from error
             raise
-        applied(spec)
+        await on_pool(applied, spec)
         self._keep_socket(running)
         return running
 
@@ -362,7 +363,7 @@ class QemuDriver(Migrating, ExitWatches[RunningMachine]):
         """A stopped instance gets a new name or project."""
         if self._find(spec) is not None:
             raise InstanceBusyError("Renaming of running instance not allowed")
-        rename_directories(spec, new)
+        await on_pool(rename_directories, spec, new)
 
     async def delete(self, spec: InstanceSpec) -> None:
         """Remove all that the driver keeps for a stopped instance, or for one that runs on another member now. Idempotent."""

@@ -6,7 +6,6 @@ let a machine go on while its volume still has the memory of an earlier moment.
 
 from __future__ import annotations
 
-import asyncio
 import contextlib
 import os
 from abc import ABC, abstractmethod
@@ -21,6 +20,7 @@ from incus_actors.drivers.qemu import drive, memory, vsock
 from incus_actors.drivers.qemu.hypervisor import Hypervisor
 from incus_actors.drivers.qemu.layout import Layout
 from incus_actors.drivers.qemu.running import RunningMachine
+from incus_actors.drivers.storage.pool_threads import on_pool
 from incus_actors.errors import BadRequestError
 from incus_actors.tasks import spawn
 
@@ -143,7 +143,7 @@ class Holding(ABC):
         if running is not None and not running.frozen:
             volume = held.read_text()
             if volume:
-                await asyncio.to_thread(memory.forget, Path(volume))  # gigabytes, and a sync
+                await on_pool(memory.forget, Path(volume))  # gigabytes, and a sync
             await self._hypervisor.with_domain(spec.disk_name, resume)
             running.socket_wanted.set()
         held.unlink(missing_ok=True)
@@ -167,13 +167,13 @@ async def saved_memory(spec: InstanceSpec) -> AsyncIterator[SavedMemory | None]:
     """Open what a machine is to go on with, None if it begins anew: what its volume has is removed then. Raises DriverError."""
     found = None
     if spec.stateful:
-        found = memory.open_saved(spec.volume_dir)
+        found = await on_pool(memory.open_saved, spec.volume_dir)
     else:
-        await asyncio.to_thread(memory.forget, spec.volume_dir)  # gigabytes, and a sync
+        await on_pool(memory.forget, spec.volume_dir)  # gigabytes, and a sync
     if found is None:
         yield None
         return
     known, file = found
     with os.fdopen(file, "rb"):
-        memory.put_keys(drive.keys_directory(spec), known)
+        await on_pool(memory.put_keys, drive.keys_directory(spec), known)
         yield SavedMemory(known.layout, file)

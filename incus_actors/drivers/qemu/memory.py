@@ -7,7 +7,6 @@ They may have come with a backup from a stranger: QEMU, who reads the first, is 
 
 from __future__ import annotations
 
-import asyncio
 import os
 import stat
 import time
@@ -21,6 +20,7 @@ from incus_actors.drivers.base import DriverError, InstanceSpec
 from incus_actors.drivers.qemu.layout import Layout, layout_of
 from incus_actors.drivers.qemu.monitor import ask
 from incus_actors.drivers.qemu.tree import read
+from incus_actors.drivers.storage.pool_threads import on_pool
 
 if TYPE_CHECKING:
     from incus_actors.drivers.qemu.hypervisor import Hypervisor
@@ -44,7 +44,7 @@ class Remembered(msgspec.Struct, frozen=True):
 async def remembered(hypervisor: Hypervisor, spec: InstanceSpec, keys: Path) -> Remembered:
     """Return it of a running machine. Raises DriverError, OSError."""
     description = await hypervisor.with_domain(spec.disk_name, lambda domain: str(domain.XMLDesc()))
-    return Remembered(layout_of(read(description)), {name: (keys / name).read_text() for name in _KEYS})
+    return Remembered(layout_of(read(description)), {name: await on_pool((keys / name).read_text) for name in _KEYS})
 
 
 def put_keys(keys: Path, known: Remembered) -> None:
@@ -70,6 +70,13 @@ def forget(volume: Path) -> None:
         gone = True
     if gone:
         _sync(volume)
+
+
+def _write_new(path: Path, data: bytes) -> None:
+    with os.fdopen(os.open(path, os.O_WRONLY | os.O_CREAT | os.O_EXCL | os.O_CLOEXEC, 0o600), "wb") as file:
+        file.write(data)
+        file.flush()
+        os.fsync(file.fileno())
 
 
 def _sync(path: Path) -> None:
@@ -112,19 +119,16 @@ async def save(hypervisor: Hypervisor, spec: InstanceSpec, keys: Path) -> None:
     if len(known) > KNOWN_BYTES_MAX:
         raise DriverError("It has too many devices to be stopped with its memory")
     try:
-        await asyncio.to_thread(forget, spec.volume_dir)
+        await on_pool(forget, spec.volume_dir)
         await commands.run("qemu-img", "create", "-q", "-f", "qcow2", str(spec.volume_dir / FILE), "1M")
-        (spec.volume_dir / FILE).chmod(0o600)
-        with os.fdopen(_opened(spec.volume_dir / FILE, os.O_RDWR), "rb") as file:
+        await on_pool((spec.volume_dir / FILE).chmod, 0o600)
+        with os.fdopen(await on_pool(_opened, spec.volume_dir / FILE, os.O_RDWR), "rb") as file:
             await transfer(hypervisor, spec.disk_name, "snapshot-save", file.fileno())
-            await asyncio.to_thread(os.fsync, file.fileno())
+            await on_pool(os.fsync, file.fileno())
         made = spec.volume_dir / f"{KNOWN}.new"
-        with os.fdopen(os.open(made, os.O_WRONLY | os.O_CREAT | os.O_EXCL | os.O_CLOEXEC, 0o600), "wb") as beside:
-            beside.write(known)
-            beside.flush()
-            os.fsync(beside.fileno())
-        made.rename(spec.volume_dir / KNOWN)
-        await asyncio.to_thread(_sync, spec.volume_dir)
+        await on_pool(_write_new, made, known)
+        await on_pool(made.rename, spec.volume_dir / KNOWN)
+        await on_pool(_sync, spec.volume_dir)
     except OSError as error:
         raise DriverError(f"What it has in its memory can't be kept: {error.strerror}") from error
 

@@ -21,6 +21,7 @@ from incus_actors.drivers.base import DriverError
 from incus_actors.drivers.disk_room import with_room
 from incus_actors.drivers.images.archive import DECOMPRESSORS, DEFAULT_LIMITS, sniff
 from incus_actors.drivers.poured import Poured
+from incus_actors.drivers.storage.pool_threads import on_pool
 from incus_actors.drivers.storage.raw_stream import plain_to_raw
 from incus_actors.drivers.storage.tar_parts import BLOCK, header_of, small_file, without_end
 from incus_actors.errors import BadRequestError
@@ -138,9 +139,9 @@ async def bytes_of(data: bytes) -> AsyncGenerator[bytes, None]:
 
 async def plain_file(path: Path) -> AsyncGenerator[bytes, None]:
     """Yield a file. Raises OSError."""
-    file = await asyncio.to_thread(path.open, "rb")
+    file = await on_pool(path.open, "rb")
     try:
-        while chunk := await asyncio.to_thread(file.read, commands.CHUNK_BYTES):
+        while chunk := await on_pool(file.read, commands.CHUNK_BYTES):
             yield chunk
     finally:
         file.close()

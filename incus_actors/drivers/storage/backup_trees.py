@@ -6,7 +6,6 @@ used; must never follow a link, and leave none where the daemon itself reads or 
 
 from __future__ import annotations
 
-import asyncio
 import os
 import stat
 from collections.abc import Collection
@@ -16,6 +15,7 @@ from incus_actors.drivers.base import DriverError
 from incus_actors.drivers.rootfs import MARKER as OWNERS
 from incus_actors.drivers.storage import trees
 from incus_actors.drivers.storage.base import DISK_FILE
+from incus_actors.drivers.storage.pool_threads import on_pool
 from incus_actors.drivers.storage.specs import VolumeSpec
 from incus_actors.drivers.templates import MARKER as TRIGGER
 
@@ -31,26 +31,26 @@ async def check_tree(volume: VolumeSpec, path: Path) -> None:
     """
     if volume.kind == "container":
         await _check_instance(path)
-    elif volume.is_disk and path.is_dir():
+    elif volume.is_disk and await on_pool(path.is_dir):
         await _drop_strange(path, ("templates", "tpm"), _FILES_OF_DISKS)
-        if not (path / DISK_FILE).exists():
+        if not await on_pool((path / DISK_FILE).exists):
             raise DriverError("There is no disk in what has come")
 
 
 async def _check_instance(path: Path) -> None:
     await _drop_strange(path, ("rootfs", "templates"), _FILES)
-    if not (path / "rootfs").exists():
+    if not await on_pool((path / "rootfs").exists):
         raise DriverError("There is no root file system in what has come")
     # Inside there may be programs that are root's and set-uid: no user of the host passes, whatever the sender says of this
     # directory. Its next start lets root of the instance in (rootfs.py).
-    os.chown(path, os.geteuid(), os.getegid())
-    path.chmod(0o700)
+    await on_pool(os.chown, path, os.geteuid(), os.getegid())
+    await on_pool(path.chmod, 0o700)
 
 
 async def _drop_strange(path: Path, directories: Collection[str], files: Collection[str]) -> None:
     """Leave these, and only if they are directories and plain files: a link would lead the daemon to the host."""
-    for entry in await asyncio.to_thread(lambda: list(os.scandir(path))):
-        mode = entry.stat(follow_symlinks=False).st_mode
+    for entry in await on_pool(lambda: list(os.scandir(path))):
+        mode = (await on_pool(entry.stat, follow_symlinks=False)).st_mode
         known = entry.name in directories if stat.S_ISDIR(mode) else entry.name in files and stat.S_ISREG(mode)
         if not known:
             await trees.remove_tree(Path(entry.path))

@@ -18,6 +18,7 @@ from incus_actors.drivers.storage.generations import DIRECTORY, Generations
 from incus_actors.drivers.storage.path_storage import PathStorage
 from incus_actors.drivers.storage.path_trees import DIRECTORIES
 from incus_actors.drivers.storage.pool_paths import KINDS
+from incus_actors.drivers.storage.pool_threads import listed, on_pool
 from incus_actors.drivers.storage.specs import PoolSpec, VolumeSpec
 from incus_actors.errors import BadRequestError
 
@@ -61,21 +62,21 @@ class DirStorage(PathStorage):
         self.validate_pool(pool)
         path, default = self.pool_path(pool), self._default_path(pool)
         if path != default:
-            if not path.is_dir():
+            if not await on_pool(path.is_dir):
                 raise DriverError(f"Source path '{path}' doesn't exist")
-            if path.resolve().is_relative_to(self._directory.resolve()):
+            if (await on_pool(path.resolve)).is_relative_to(await on_pool(self._directory.resolve)):
                 raise DriverError(f'Source path "{path}" is within the directory of the server')
-            if any(entry.name not in DIRECTORIES for entry in path.iterdir()):  # those are of an unfinished attempt
+            if any(entry.name not in DIRECTORIES for entry in await listed(path)):  # those are of an unfinished attempt
                 raise DriverError(f"Source path '{path}' isn't empty")
-        self._base.mkdir(mode=0o711, parents=True, exist_ok=True)
-        path.mkdir(mode=0o711, exist_ok=True)
+        await on_pool(self._base.mkdir, mode=0o711, parents=True, exist_ok=True)
+        await on_pool(path.mkdir, mode=0o711, exist_ok=True)
         await self._prepare(path)
         return {**pool.config, "source": str(path)}
 
     async def _prepare(self, path: Path) -> None:
         """Make the directories of a pool. On ext4 those of instances are far from each other: where many files were removed within the last
         minutes, the kernel looks at each of them before it makes a new one."""
-        self._make_directories(path)
+        await on_pool(self._make_directories, path)
         await commands.run_quietly("chattr", "+T", "--", str(path / KINDS["container"]))
 
     async def update_pool(self, pool: PoolSpec, old: Config) -> None:
@@ -84,19 +85,19 @@ class DirStorage(PathStorage):
     async def activate_pool(self, pool: PoolSpec) -> None:
         """Make the directories that a release before this one had not. Raises DriverError if the pool is gone."""
         path = self.pool_path(pool)
-        if not path.is_dir():
+        if not await on_pool(path.is_dir):
             raise DriverError(f"Source path '{path}' doesn't exist")
         await self._prepare(path)
 
     async def delete_pool(self, pool: PoolSpec) -> None:
         """Remove it. Raises DriverError if volumes are left. Idempotent."""
         path = self.pool_path(pool)
-        if not path.is_dir():
+        if not await on_pool(path.is_dir):
             return
         await self._empty_directories(pool)
         await self.drop_tree(path / DIRECTORY)
         if path == self._default_path(pool):
-            path.rmdir()
+            await on_pool(path.rmdir)
 
     async def reconcile(self, pool: PoolSpec) -> list[str]:
         """At start: remove unfinished work, of copies as well."""
@@ -112,13 +113,13 @@ class DirStorage(PathStorage):
 
     async def make_tree(self, path: Path) -> None:
         """Make a directory."""
-        path.parent.mkdir(mode=0o711, parents=True, exist_ok=True)
-        path.mkdir(mode=0o700)
+        await on_pool(path.parent.mkdir, mode=0o711, parents=True, exist_ok=True)
+        await on_pool(path.mkdir, mode=0o700)
 
     async def clone_tree(self, source: Path, target: Path, *, readonly: bool = False) -> None:
         """Copy every file; blocks are shared where the file system can."""
         options = ("--archive", "--sparse=always", "--reflink=auto", "--one-file-system", "--no-target-directory")
-        target.mkdir(mode=0o700)  # cp gives it the owner and mode of the source
+        await on_pool(target.mkdir, mode=0o700)  # cp gives it the owner and mode of the source
         within = commands.Within(reads=(source,), writes=(target,))
         await commands.run("cp", *options, "--", str(source), str(target), timeout_s=24 * 3600, within=within)
 

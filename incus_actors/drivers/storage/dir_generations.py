@@ -35,6 +35,7 @@ from incus_actors.drivers.storage.dir_stream import (
 )
 from incus_actors.drivers.storage.generations import DIRECTORY, Captured, Still, Subject
 from incus_actors.drivers.storage.path_storage import TAR_OPTIONS, untar
+from incus_actors.drivers.storage.pool_threads import listed, on_pool
 from incus_actors.drivers.storage.specs import PoolSpec, VolumeSpec
 from incus_actors.durable import sync_directory
 
@@ -72,22 +73,22 @@ class DirGenerations:
 
     async def there(self, pool: PoolSpec) -> list[str]:
         """See Generations."""
-        return await asyncio.to_thread(lambda: sorted(entry.name for entry in _entries(self._place(pool))))
+        return await on_pool(lambda: sorted(entry.name for entry in _entries(self._place(pool))))
 
     async def made_s(self, pool: PoolSpec, name: str) -> float | None:
         """See Generations."""
         try:
-            return (self._place(pool) / name / MADE).stat().st_mtime
+            return (await on_pool((self._place(pool) / name / MADE).stat)).st_mtime
         except OSError:
             return None
 
     async def tidy(self, pool: PoolSpec) -> list[str]:
         """At the start of the daemon: remove what did not come whole, and lists of volumes that are gone; return their names."""
         place = self._place(pool)
-        if not place.is_dir():
+        if not await on_pool(place.is_dir):
             return []
-        there = {entry.name for entry in _entries(place)}
-        left = [entry.name for entry in place.iterdir() if entry.name not in there and not _is_used(entry)]
+        there = set(await self.there(pool))
+        left = await on_pool(lambda: [e.name for e in place.iterdir() if e.name not in there and not _is_used(e)])
         for name in left:
             await trees.remove_tree(place / name)
         return sorted(left)
@@ -97,16 +98,16 @@ class DirGenerations:
     async def capture(self, pool: PoolSpec, subjects: Sequence[Subject]) -> Captured:
         """See Generations. To look whether something has changed would take as long as to send it: that is found out on the way."""
         place, made, failed, gone = self._place(pool), set[str](), dict[str, str](), set[str]()
-        place.mkdir(mode=0o700, exist_ok=True)
+        await on_pool(place.mkdir, mode=0o700, exist_ok=True)
         for subject in subjects:
             key, volume = subject.new.partition("@")[0], self._storage.volume_path(subject.volume)
             try:
-                for begun in list(place.glob(f"{key}@*/{BEGUN}*")):  # since then the volume was written to
+                for begun in await listed(place, f"{key}@*/{BEGUN}*"):  # since then the volume was written to
                     await trees.remove_tree(begun.parent)
                     gone.add(subject.new)
-                _point(place, key, volume)
-                (place / subject.new).mkdir(mode=0o700)
-                (place / subject.new / MADE).touch()
+                await on_pool(_point, place, key, volume)
+                await on_pool((place / subject.new).mkdir, mode=0o700)
+                await on_pool((place / subject.new / MADE).touch)
             except (OSError, DriverError) as error:
                 failed[subject.new] = str(error)
                 continue
@@ -129,12 +130,12 @@ class DirGenerations:
         if name not in self._snapshots and key not in self._stills:
             raise DriverError(f"It is not known whose generation {name} is")
         notes = trees.unfinished(place, trees.SENDING)
-        notes.mkdir(mode=0o700)
+        await on_pool(notes.mkdir, mode=0o700)
         try:
             known = place / before / seen
-            before = before if before and known.is_file() else ""
+            before = before if bool(before) and await on_pool(known.is_file) else ""
             if before:
-                os.link(known, notes / SEEN)
+                await on_pool(os.link, known, notes / SEEN)
             yield as_piece(BEFORE, before.encode())
             if name in self._snapshots:  # nobody writes to it
                 async for piece in passed(self._changes(self._snapshots[name], notes, _ANY_BYTES)):
@@ -166,7 +167,7 @@ class DirGenerations:
 
     async def _last(self, tree: Path, notes: Path, still: Still) -> AsyncGenerator[bytes, None]:
         """Yield what has changed meanwhile. It is written down while the volume stands still, whoever waits for it."""
-        with tempfile.TemporaryFile(dir=notes) as file:
+        with await on_pool(lambda: tempfile.TemporaryFile(dir=notes)) as file:
 
             async def write_down() -> None:
                 try:
@@ -181,7 +182,7 @@ class DirGenerations:
 
             await still(write_down)
             file.seek(0)
-            while chunk := await asyncio.to_thread(file.read, commands.CHUNK_BYTES):
+            while chunk := await on_pool(file.read, commands.CHUNK_BYTES):
                 yield chunk
 
     # --- who has copies -------------------------------------------------------------------------------------
@@ -191,7 +192,7 @@ class DirGenerations:
     ) -> Mapping[str, str]:
         """See Generations. The one before stays as it is until the next is whole, and on the disk."""
         place, answers = self._place(pool), dict[str, str]()
-        place.mkdir(mode=0o700, exist_ok=True)
+        await on_pool(place.mkdir, mode=0o700, exist_ok=True)
         async for name, chunks in parts:
             await self._forget_lost(place, name.partition("@")[0])
             try:
@@ -205,13 +206,13 @@ class DirGenerations:
     async def _take(self, pool: PoolSpec, name: str, chunks: AsyncIterator[bytes]) -> None:
         place = self._place(pool)
         coming = trees.unfinished(place)
-        (coming / TREE).mkdir(mode=0o700, parents=True)
-        (coming / MADE).touch()
+        await on_pool((coming / TREE).mkdir, mode=0o700, parents=True)
+        await on_pool((coming / MADE).touch)
         try:
             async with contextlib.aclosing(pieces_of(chunks)) as pieces:
                 _, head = await anext(pieces, (BEFORE, b""))
                 before = place / head.decode() if head else None
-                if before is not None and not (before / TREE).is_dir():
+                if before is not None and not await on_pool((before / TREE).is_dir):
                     raise DriverError("there is nothing here that it could follow")
                 is_new = False
                 async for _, data in pieces:
@@ -222,24 +223,24 @@ class DirGenerations:
                     is_new = is_new or bool(gone) or first is not None
                     await _apply(coming / TREE, gone, first, files)
             if before is not None and not is_new:
-                before.rename(place / name)
-                (place / name / MADE).touch()
-                await asyncio.to_thread(sync_directory, place)
+                await on_pool(before.rename, place / name)
+                await on_pool((place / name / MADE).touch)
+                await on_pool(sync_directory, place)
                 return
-            await asyncio.to_thread(settle, place)
-            coming.rename(place / name)
-            await asyncio.to_thread(sync_directory, place)
+            await on_pool(settle, place)
+            await on_pool(coming.rename, place / name)
+            await on_pool(sync_directory, place)
         finally:
             await trees.remove_tree(coming)
 
     async def _forget_lost(self, place: Path, key: str) -> None:
         """Remove the lists of a volume of ours that has been put aside: what comes now is of its next life."""
         link = place / f"{key}{OF}"
-        if link.is_symlink() and not link.exists():
-            for entry in place.glob(f"{key}@*"):
-                if not (entry / TREE).exists():
+        if await on_pool(link.is_symlink) and not await on_pool(link.exists):
+            for entry in await listed(place, f"{key}@*"):
+                if not await on_pool((entry / TREE).exists):
                     await trees.remove_tree(entry)
-            link.unlink()
+            await on_pool(link.unlink)
 
     async def _link(self, pool: PoolSpec, source: Path, target: Path) -> None:
         """Give an empty directory the files of one that nobody writes to."""
@@ -254,7 +255,7 @@ class DirGenerations:
         for name in names:
             doomed = trees.unfinished(place, trees.DELETING)
             with contextlib.suppress(FileNotFoundError):
-                (place / name).rename(doomed)
+                await on_pool((place / name).rename, doomed)
                 await trees.remove_tree(doomed)
         return ()
 
@@ -263,52 +264,63 @@ class DirGenerations:
     async def promote(self, pool: PoolSpec, name: str, volume: VolumeSpec, snapshots: Mapping[str, str]) -> None:
         """See Generations. Its files become those of the volume, and are those of no generation any more."""
         place, path, key = self._place(pool), self._storage.volume_path(volume), name.partition("@")[0]
-        if path.exists():
+        if await on_pool(path.exists):
             raise DriverError(f'Volume "{volume.name}" already exists in storage pool "{pool.name}"')
         tree = place / name / TREE
-        if not tree.is_dir():
+        if not await on_pool(tree.is_dir):
             raise DriverError(f"There is no generation {name}")
         for snapshot, kept in snapshots.items():
             target = self._storage.snapshot_path(volume, snapshot)
-            if (place / kept / TREE).is_dir() and not target.exists():
-                target.parent.mkdir(mode=0o700, exist_ok=True)
+            if await on_pool((place / kept / TREE).is_dir) and not await on_pool(target.exists):
+                await on_pool(target.parent.mkdir, mode=0o700, exist_ok=True)
                 coming = trees.unfinished(target.parent)
-                coming.mkdir(mode=0o700)
+                await on_pool(coming.mkdir, mode=0o700)
                 await self._link(pool, place / kept / TREE, coming)
                 await check_tree(volume, coming)
-                coming.rename(target)
+                await on_pool(coming.rename, target)
         await check_tree(volume, tree)
-        for entry in place.glob(f"{key}@*"):
-            if entry.name != name and not (entry / TREE).exists():  # a list of a volume that was here before
+        for entry in await listed(place, f"{key}@*"):
+            if entry.name != name and not await on_pool(
+                (entry / TREE).exists
+            ):  # a list of a volume that was here before
                 await trees.remove_tree(entry)
             elif entry.name != name and position(entry.name) >= (0, 0):  # removed later: that would count as a change
-                (entry / TREE).rename(entry / SHARED)
+                await on_pool((entry / TREE).rename, entry / SHARED)
         await self._has_changed(pool, tree, None, place / name / BEGUN)
-        _point(place, key, path)
-        path.parent.mkdir(mode=0o711, parents=True, exist_ok=True)
+        await on_pool(_point, place, key, path)
+        await on_pool(path.parent.mkdir, mode=0o711, parents=True, exist_ok=True)
         await trees.move(tree, path)
 
     async def differs(self, pool: PoolSpec, name: str, volume: VolumeSpec) -> bool:
         """See Generations."""
-        for entry in self._lists_of(volume):
-            known = [entry / BEGUN, *(entry.glob(f"{SEEN}-*") if position(entry.name) <= position(name) else ())]
+        for entry in await on_pool(self._lists_of, volume):
+            known = [
+                entry / BEGUN,
+                *(await listed(entry, f"{SEEN}-*") if position(entry.name) <= position(name) else ()),
+            ]
             for file in known:
-                if file.exists() and not await self._has_changed(pool, self._storage.volume_path(volume), file):
+                if await on_pool(file.exists) and not await self._has_changed(
+                    pool, self._storage.volume_path(volume), file
+                ):
                     return False
         return True
 
     async def whose(self, volume: VolumeSpec) -> Collection[str]:
         """See Generations."""
-        return {entry.name.partition("@")[0] for entry in self._lists_of(volume)}
+        return {entry.name.partition("@")[0] for entry in await on_pool(self._lists_of, volume)}
 
     async def retire(self, volume: VolumeSpec) -> None:
         """Before a volume is removed: one that was made of a generation, and never written to since, becomes that again. Who wants no copy of
         it here removes that. All other lists of what was in it are of no use any more."""
-        for entry in sorted(self._lists_of(volume), key=lambda entry: not (entry / BEGUN).exists()):
+        for entry in await on_pool(lambda: sorted(self._lists_of(volume), key=lambda e: not (e / BEGUN).exists())):
             path, begun = self._storage.volume_path(volume), entry / BEGUN
-            if begun.exists() and path.is_dir() and not await self._has_changed(volume.pool, path, begun):
+            if (
+                await on_pool(begun.exists)
+                and await on_pool(path.is_dir)
+                and not await self._has_changed(volume.pool, path, begun)
+            ):
                 await trees.move(path, entry / TREE)
-                begun.unlink()
+                await on_pool(begun.unlink)
             else:
                 await trees.remove_tree(entry)
 
@@ -321,10 +333,10 @@ class DirGenerations:
     async def _has_changed(self, pool: PoolSpec, tree: Path, known: Path | None, listed: Path | None = None) -> bool:
         """Return whether a tree is not as a list has it; `listed`: where to write down how it is."""
         notes = trees.unfinished(self._place(pool), trees.SENDING)
-        notes.mkdir(mode=0o700)
+        await on_pool(notes.mkdir, mode=0o700)
         try:
             if known is not None:
-                os.link(known, notes / SEEN)
+                await on_pool(os.link, known, notes / SEEN)
             arguments = (str(tree), str(notes), str(_ANY_BYTES))
             helper = commands.confined_helper(
                 "storage/changes_helper", *arguments, reads=(tree,), writes=(notes,), patient=False

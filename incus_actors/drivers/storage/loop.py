@@ -12,6 +12,7 @@ from pathlib import Path
 
 from incus_actors.drivers.base import DriverError
 from incus_actors.drivers.commands import run, run_quietly
+from incus_actors.drivers.storage.pool_threads import on_pool
 from incus_actors.errors import BadRequestError, MemberError
 from incus_actors.model.config_values import parse_size
 
@@ -66,7 +67,7 @@ def devices(path: Path) -> list[str]:
 
 async def attach(path: Path) -> str:
     """Return the loop device of a file, made if there is none. Raises CommandError."""
-    found = devices(path)
+    found = await on_pool(devices, path)
     if found:
         return found[0]
     return (await run("losetup", "--find", "--nooverlap", "--show", "--", str(path))).strip()
@@ -74,23 +75,23 @@ async def attach(path: Path) -> str:
 
 async def bypass_cache(path: Path) -> None:
     """Let the loop devices of a file use direct I/O, where its file system can: else every block is copied, and kept in memory, twice."""
-    for device in devices(path):
+    for device in await on_pool(devices, path):
         await run_quietly("losetup", "--direct-io=on", device)
 
 
 async def detach(path: Path) -> None:
     """Take the loop devices of a file away. Raises CommandError while something uses them."""
-    for device in devices(path):
+    for device in await on_pool(devices, path):
         await run("losetup", "--detach", device)
 
 
 async def grow(path: Path, size: int) -> None:
     """Make the file and its devices larger. Raises MemberError "Pool cannot be shrunk", DriverError."""
-    if size < path.stat().st_size:
+    if size < (await on_pool(path.stat)).st_size:
         raise MemberError("Pool cannot be shrunk")
     try:
-        os.truncate(path, size)
+        await on_pool(os.truncate, path, size)
     except OSError as error:
         raise DriverError(f"Failed to grow {path}: {error.strerror}") from error
-    for device in devices(path):
+    for device in await on_pool(devices, path):
         await run("losetup", "--set-capacity", device)

@@ -15,6 +15,7 @@ from pathlib import Path
 from msgspec import Struct
 
 from incus_actors.drivers.commands import CommandError, run
+from incus_actors.drivers.storage.pool_threads import on_pool
 
 _MOUNTINFO = Path("/proc/self/mountinfo")
 _ESCAPE = re.compile(r"\\([0-7]{3})")
@@ -93,7 +94,7 @@ async def mount(source: str, target: Path, *arguments: str) -> None:
 async def unmount(target: Path) -> None:
     """Unmount everything at exactly this place; nothing if nothing is. Raises CommandError if it stays busy."""
     deadline = asyncio.get_running_loop().time() + _BUSY_S
-    while mounted_at(target) is not None:
+    while await on_pool(mounted_at, target) is not None:
         try:
             await run("umount", "--", str(target))
         except CommandError:

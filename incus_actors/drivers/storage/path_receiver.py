@@ -5,7 +5,6 @@ Owns the unseen place where items gather until all are there. Made by PathStorag
 
 from __future__ import annotations
 
-import asyncio
 from collections.abc import AsyncIterator
 from pathlib import Path
 from typing import TYPE_CHECKING
@@ -16,6 +15,7 @@ from incus_actors.drivers.base import DriverError
 from incus_actors.drivers.storage import trees
 from incus_actors.drivers.storage.backup_trees import check_tree
 from incus_actors.drivers.storage.base import BACKUP, ROUND, TAR, backup_prefix
+from incus_actors.drivers.storage.pool_threads import on_pool
 from incus_actors.drivers.storage.specs import VolumeSpec
 
 if TYPE_CHECKING:
@@ -73,16 +73,16 @@ class PathReceiver:
 
     async def _keep_snapshot(self, snapshot: str, item: Path) -> Path:
         path = self._storage.snapshot_path(self._volume, snapshot)
-        path.parent.mkdir(mode=0o700, exist_ok=True)
+        await on_pool(path.parent.mkdir, mode=0o700, exist_ok=True)
         await self._storage.settle(item, path, readonly=True)
-        if item.exists():
+        if await on_pool(item.exists):
             await self._storage.drop_tree(item)
         return path
 
     async def tidy(self) -> None:
         """Remove what has only helped. Raises DriverError."""
         for item in self._helped:
-            if item.exists():
+            if await on_pool(item.exists):
                 await self._storage.drop_tree(item)
 
     async def keep(self) -> None:
@@ -95,9 +95,9 @@ class PathReceiver:
         try:
             await storage.settle(self._last, ready)
             await storage.hold(volume, ready, strict=not self._moves)
-            await asyncio.to_thread(ready.rename, path)
+            await on_pool(ready.rename, path)
         finally:
-            if ready.exists():
+            if await on_pool(ready.exists):
                 await storage.drop_tree(ready)
         self.kept = True
         await storage.persist(path)  # what it was made of may be removed next

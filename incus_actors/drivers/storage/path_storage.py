@@ -25,6 +25,7 @@ from incus_actors.drivers.storage.backup_trees import check_tree
 from incus_actors.drivers.storage.base import BACKUP, DISK_FILE, RAW, TAR, backup_prefix
 from incus_actors.drivers.storage.path_receiver import PathReceiver
 from incus_actors.drivers.storage.path_trees import PathTrees
+from incus_actors.drivers.storage.pool_threads import on_pool
 from incus_actors.drivers.storage.raw_stream import read_disk, write_disk
 from incus_actors.drivers.storage.sizes import (
     BESIDE_BYTES_MAX,
@@ -73,8 +74,8 @@ class PathStorage(PathTrees):
             raise DriverError(f"Failed to {what}: {error.strerror or error}") from error
         finally:
             with contextlib.suppress(OSError):
-                incoming.rmdir()  # of what has come in nothing is left but its place
-            if incoming.exists():
+                await on_pool(incoming.rmdir)  # of what has come in nothing is left but its place
+            if await on_pool(incoming.exists):
                 await self.drop_tree(incoming)
 
     async def create_volume(
@@ -91,7 +92,7 @@ class PathStorage(PathTrees):
         self, volume: VolumeSpec, image: ImageFiles | None, progress: Progress | None, tree: Path | None
     ) -> Path:
         path = self.volume_path(volume)
-        if path.exists():
+        if await on_pool(path.exists):
             if tree is not None:
                 await self.drop_tree(tree)
             raise DriverError(f'Volume "{volume.name}" already exists in storage pool "{volume.pool.name}"')
@@ -103,9 +104,9 @@ class PathStorage(PathTrees):
                 await self.make_tree(incoming)
                 if image is not None:
                     await unpack(image, incoming, progress)
-            fit(volume, incoming, image)
+            await on_pool(fit, volume, incoming, image)
             await self.hold(volume, incoming, strict=image is not None)
-            await asyncio.to_thread(incoming.rename, path)
+            await on_pool(incoming.rename, path)
         return path
 
     async def _image(self, pool: PoolSpec, image: ImageFiles, progress: Progress | None, tree: Path | None) -> Path:
@@ -115,7 +116,7 @@ class PathStorage(PathTrees):
             self._images.setdefault(path, asyncio.Lock()),
             self._incoming(path, "unpack the image", tree) as incoming,
         ):
-            if not path.is_dir():
+            if not await on_pool(path.is_dir):
                 if tree is None:
                     await self.make_tree(incoming)
                     async with self.filling(incoming):
@@ -165,13 +166,13 @@ class PathStorage(PathTrees):
     async def rename_volume(self, volume: VolumeSpec, new: VolumeSpec) -> None:
         """Rename within the pool. Raises DriverError if the new name is taken or the old one missing."""
         old_path, new_path = self.volume_path(volume), self.volume_path(new)
-        if new_path.exists():
+        if await on_pool(new_path.exists):
             raise DriverError(f'Volume "{new.name}" already exists in storage pool "{new.pool.name}"')
         old_snapshots, new_snapshots = self._snapshots_of(volume), self._snapshots_of(new)
         try:
-            if not old_path.is_dir():
+            if not await on_pool(old_path.is_dir):
                 raise FileNotFoundError(2, os.strerror(2))
-            if old_snapshots.is_dir():
+            if await on_pool(old_snapshots.is_dir):
                 await trees.move(old_snapshots, new_snapshots)
             await trees.move(old_path, new_path)
         except OSError as error:
@@ -183,7 +184,9 @@ class PathStorage(PathTrees):
             if strict:
                 await check_beside(tree, volume.config)
             disk = tree / DISK_FILE
-            enlarge(volume, disk, max(own_size(volume), 0 if strict else disk.stat().st_size))
+            await on_pool(
+                enlarge, volume, disk, max(own_size(volume), 0 if strict else (await on_pool(disk.stat)).st_size)
+            )
             await self.limit(volume.pool, tree, 0)  # its `room` would stay when the disk is made larger
         elif size := self.quota(volume):
             await self.limit(volume.pool, tree, size)
@@ -196,7 +199,7 @@ class PathStorage(PathTrees):
         if not volume.is_disk:
             await self.limit(volume.pool, self.volume_path(volume), size)
             return
-        enlarge(volume, self.disk_path(volume), size)
+        await on_pool(enlarge, volume, self.disk_path(volume), size)
 
     async def volume_usage(self, volume: VolumeSpec) -> Usage:
         """Return what it uses; where the driver doesn't count, a helper walks the tree."""
@@ -222,7 +225,7 @@ class PathStorage(PathTrees):
     ) -> None:
         """See StorageDriver."""
         path = self.volume_path(target)
-        if path.exists():
+        if await on_pool(path.exists):
             raise DriverError(f'Volume "{target.name}" already exists in storage pool "{target.pool.name}"')
         try:
             for name in snapshots:
@@ -231,7 +234,7 @@ class PathStorage(PathTrees):
                 tree = self.snapshot_path(source, snapshot) if snapshot else self.volume_path(source)
                 await self.clone_tree(tree, incoming)
                 await self.hold(target, incoming, strict=True)
-                await asyncio.to_thread(incoming.rename, path)
+                await on_pool(incoming.rename, path)
         except BaseException:
             await self._drop_snapshots(target)
             raise
@@ -249,49 +252,49 @@ class PathStorage(PathTrees):
 
     async def clone_snapshot(self, source: Path, path: Path) -> None:
         """Keep a tree as a snapshot. Raises DriverError if its name is taken."""
-        if path.exists():
+        if await on_pool(path.exists):
             raise DriverError(f'Snapshot "{path.name}" already exists')
-        path.parent.mkdir(mode=0o700, exist_ok=True)
+        await on_pool(path.parent.mkdir, mode=0o700, exist_ok=True)
         async with self._incoming(path, f'create snapshot "{path.name}"') as incoming:
             await self.clone_tree(source, incoming, readonly=True)
-            await asyncio.to_thread(incoming.rename, path)
+            await on_pool(incoming.rename, path)
 
     async def delete_snapshot(self, volume: VolumeSpec, snapshot: str) -> None:
         """Remove a snapshot. Idempotent."""
         path = self.snapshot_path(volume, snapshot)
         await self._discard(path, f'snapshot "{snapshot}"')
         with contextlib.suppress(OSError):
-            path.parent.rmdir()  # only the last one succeeds
+            await on_pool(path.parent.rmdir)  # only the last one succeeds
 
     async def rename_snapshot(self, volume: VolumeSpec, snapshot: str, new: str) -> None:
         """Give it another name. Raises DriverError if that is taken."""
         old_path, new_path = self.snapshot_path(volume, snapshot), self.snapshot_path(volume, new)
-        if new_path.exists():
+        if await on_pool(new_path.exists):
             raise DriverError(f'Snapshot "{new}" already exists')
         try:
-            old_path.rename(new_path)
+            await on_pool(old_path.rename, new_path)
         except OSError as error:
             raise DriverError(f'Failed to rename snapshot "{snapshot}": {error.strerror}') from error
 
     async def restore_snapshot(self, volume: VolumeSpec, snapshot: str) -> None:
         """Make the volume what the snapshot holds; all or nothing. Raises DriverError."""
         path, source = self.volume_path(volume), self.snapshot_path(volume, snapshot)
-        if not source.is_dir():
+        if not await on_pool(source.is_dir):
             raise DriverError(f'Snapshot "{snapshot}" of volume {volume.label} is missing')
         async with self._incoming(path, f'restore snapshot "{snapshot}"') as incoming:
             await self.clone_tree(source, incoming)
             await self.hold(volume, incoming, strict=False)
-            await asyncio.to_thread(trees.exchange, incoming, path)  # the old one is dropped as unfinished
+            await on_pool(trees.exchange, incoming, path)  # the old one is dropped as unfinished
 
     async def size_min(self, volume: VolumeSpec, snapshot: str) -> int:
         """See StorageDriver: files have a limit, that can be any; a disk has its size."""
-        return (self.snapshot_path(volume, snapshot) / DISK_FILE).stat().st_size if volume.is_disk else 0
+        return (await on_pool((self.snapshot_path(volume, snapshot) / DISK_FILE).stat)).st_size if volume.is_disk else 0
 
     @contextlib.asynccontextmanager
     async def readable(self, volume: VolumeSpec, snapshot: str) -> AsyncIterator[Path]:
         """Give the directory itself; files may change while they are read."""
         path = self.snapshot_path(volume, snapshot) if snapshot else self.volume_path(volume)
-        if not path.is_dir():
+        if not await on_pool(path.is_dir):
             raise DriverError(f"Volume {volume.label} is missing: {path}")
         yield path
 
@@ -313,10 +316,10 @@ class PathStorage(PathTrees):
     async def receiver(self, volume: VolumeSpec, form: str, *, moves: bool = False) -> AsyncIterator[PathReceiver]:
         """Take a new volume in. Leaving the block without `keep` leaves nothing behind."""
         path = self.volume_path(volume)
-        if path.exists():
+        if await on_pool(path.exists):
             raise DriverError(f'Volume "{volume.name}" already exists in storage pool "{volume.pool.name}"')
         async with self._incoming(path, f'receive volume "{volume.name}"') as work:
-            work.mkdir(mode=0o700)
+            await on_pool(work.mkdir, mode=0o700)
             receiver = PathReceiver(self, volume, form, work, moves=moves)
             try:
                 yield receiver

@@ -20,6 +20,7 @@ from incus_actors.drivers.storage import trees
 from incus_actors.drivers.storage.base import DISK_FILE, RAW, TAR
 from incus_actors.drivers.storage.generations import Generations
 from incus_actors.drivers.storage.pool_paths import KINDS, PoolPaths
+from incus_actors.drivers.storage.pool_threads import listed, on_pool
 from incus_actors.drivers.storage.specs import NOTES, FoundVolume, PoolSpec, Usage, VolumeSpec
 from incus_actors.errors import MemberError
 
@@ -69,7 +70,7 @@ class PathTrees(PoolPaths):
 
     async def settle(self, source: Path, target: Path, *, readonly: bool = False) -> None:
         """Give a finished tree its place; the source may stay behind, to be dropped."""
-        await asyncio.to_thread(source.rename, target)
+        await on_pool(source.rename, target)
 
     async def persist(self, tree: Path) -> None:
         """Return when a tree that has come in would outlast a loss of power, under this name. Raises DriverError."""
@@ -91,22 +92,22 @@ class PathTrees(PoolPaths):
     async def activate_volume(self, volume: VolumeSpec) -> Path:
         """Return its path: it is there as long as the pool is. Raises DriverError if it is missing."""
         path = self.volume_path(volume)
-        if not path.is_dir():
+        if not await on_pool(path.is_dir):
             raise DriverError(f"Volume {volume.label} is missing: {path}")
         return path
 
     async def snapshots(self, volume: VolumeSpec) -> list[str]:
         """Return the names of the snapshots that are there, sorted."""
         directory = self._snapshots_of(volume)
-        if not directory.is_dir():
+        if not await on_pool(directory.is_dir):
             return []
-        return sorted(entry.name for entry in directory.iterdir() if not entry.name.startswith("."))
+        return sorted(entry.name for entry in await listed(directory) if not entry.name.startswith("."))
 
     # --- pools ----------------------------------------------------------------------------------------------
 
     async def search(self, pool: PoolSpec) -> list[FoundVolume]:
         """Return what is in a pool that is active, except for cached images: custom volumes first. Raises OSError."""
-        return await asyncio.to_thread(_volumes_in, self.pool_path(pool))
+        return await on_pool(_volumes_in, self.pool_path(pool))
 
     def _make_directories(self, root: Path) -> None:
         for name, mode in DIRECTORIES.items():
@@ -124,19 +125,19 @@ class PathTrees(PoolPaths):
         """Take everything of ours out of a pool's root. Raises DriverError if volumes are left."""
         root = self.pool_path(pool)
         await self.reconcile(pool)
-        left = self._left_in(root)
+        left = await on_pool(self._left_in, root)
         if left:
             raise DriverError(f'Storage pool "{pool.name}" is not empty: {", ".join(left[:5])}')
         for fingerprint in await self.cached_images(pool):
             await self.delete_image(pool, fingerprint)
         for name in DIRECTORIES:
             with contextlib.suppress(FileNotFoundError):
-                (root / name).rmdir()
+                await on_pool((root / name).rmdir)
 
     async def pool_usage(self, pool: PoolSpec) -> Usage:
         """Return space and inodes of the file system that the pool is on. Raises DriverError."""
         try:
-            found = await asyncio.to_thread(os.statvfs, self.pool_path(pool))
+            found = await on_pool(os.statvfs, self.pool_path(pool))
         except OSError as error:
             raise DriverError(f'Storage pool "{pool.name}" is unavailable: {error.strerror}') from error
         return Usage(
@@ -149,7 +150,7 @@ class PathTrees(PoolPaths):
     async def reconcile(self, pool: PoolSpec) -> list[str]:
         """At start: remove unfinished work; return a line for each thing removed."""
         removed = []
-        for entry in await asyncio.to_thread(_unfinished_in, self.pool_path(pool)):
+        for entry in await on_pool(_unfinished_in, self.pool_path(pool)):
             await self.drop_tree(entry)
             removed.append(f"unfinished volume {entry} removed")
         return removed
@@ -157,9 +158,9 @@ class PathTrees(PoolPaths):
     async def cached_images(self, pool: PoolSpec) -> list[str]:
         """Return the fingerprints of the images that are cached in a pool."""
         directory = self.pool_path(pool) / KINDS["image"]
-        if not self.caches_images or not directory.is_dir():
+        if not self.caches_images or not await on_pool(directory.is_dir):
             return []
-        return sorted(entry.name for entry in directory.iterdir() if not entry.name.startswith("."))
+        return sorted(entry.name for entry in await listed(directory) if not entry.name.startswith("."))
 
     async def delete_image(self, pool: PoolSpec, fingerprint: str) -> None:
         """Drop a cached image; its clones stay. Idempotent."""

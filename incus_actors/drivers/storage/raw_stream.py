@@ -6,7 +6,6 @@ storage drivers; must never take a stream that ended early for a whole one.
 
 from __future__ import annotations
 
-import asyncio
 import errno
 import os
 import struct
@@ -14,6 +13,7 @@ from collections.abc import AsyncGenerator, AsyncIterator
 from pathlib import Path
 
 from incus_actors.drivers.base import DriverError
+from incus_actors.drivers.storage.pool_threads import on_pool
 
 _MAGIC = b"IAraw\0\0\1"
 _HEAD = struct.Struct("<8sQ")
@@ -25,14 +25,14 @@ _END = (1 << 64) - 1
 async def read_disk(path: Path) -> AsyncGenerator[bytes, None]:
     """Yield a file or device. Raises DriverError."""
     try:
-        descriptor = await asyncio.to_thread(os.open, path, os.O_RDONLY | os.O_CLOEXEC)
+        descriptor = await on_pool(os.open, path, os.O_RDONLY | os.O_CLOEXEC)
     except OSError as error:
         raise DriverError(f"Failed to read {path}: {error.strerror}") from error
     try:
-        size = os.lseek(descriptor, 0, os.SEEK_END)
+        size = await on_pool(os.lseek, descriptor, 0, os.SEEK_END)
         yield _HEAD.pack(_MAGIC, size)
         at = 0
-        while (found := await asyncio.to_thread(_next_piece, descriptor, at, size)) is not None:
+        while (found := await on_pool(_next_piece, descriptor, at, size)) is not None:
             offset, data = found
             yield _PIECE.pack(offset, len(data)) + data
             at = offset + len(data)
@@ -40,7 +40,7 @@ async def read_disk(path: Path) -> AsyncGenerator[bytes, None]:
     except OSError as error:
         raise DriverError(f"Failed to read {path}: {error.strerror}") from error
     finally:
-        os.close(descriptor)
+        await on_pool(os.close, descriptor)
 
 
 def _next_piece(descriptor: int, at: int, size: int) -> tuple[int, bytes] | None:
@@ -84,7 +84,7 @@ async def write_disk(path: Path, chunks: AsyncIterator[bytes], *, device: bool =
     """
     flags = os.O_WRONLY | os.O_CLOEXEC | (0 if device else os.O_CREAT | os.O_EXCL)
     try:
-        descriptor = await asyncio.to_thread(os.open, path, flags, 0o600)
+        descriptor = await on_pool(os.open, path, flags, 0o600)
     except OSError as error:
         raise DriverError(f"Failed to write {path}: {error.strerror}") from error
     try:
@@ -95,7 +95,7 @@ async def write_disk(path: Path, chunks: AsyncIterator[bytes], *, device: bool =
         if 0 < size_max < size:
             raise DriverError(f"The disk has {size} bytes, and its volume a size of {size_max}")
         if not device:
-            os.ftruncate(descriptor, size)
+            await on_pool(os.ftruncate, descriptor, size)
         elif os.lseek(descriptor, 0, os.SEEK_END) < size:
             raise DriverError(f"{path} is too small for a disk of {size} bytes")
         while True:
@@ -104,11 +104,11 @@ async def write_disk(path: Path, chunks: AsyncIterator[bytes], *, device: bool =
                 return int(size)
             if length > _PIECE_BYTES or offset + length > size:
                 raise DriverError("The stream of a disk is damaged")
-            await asyncio.to_thread(_write_all, descriptor, await reader.take(length), offset)
+            await on_pool(_write_all, descriptor, await reader.take(length), offset)
     except OSError as error:
         raise DriverError(f"Failed to write {path}: {error.strerror}") from error
     finally:
-        os.close(descriptor)
+        await on_pool(os.close, descriptor)
 
 
 def _write_all(descriptor: int, data: bytes, offset: int) -> None:

@@ -5,7 +5,6 @@ Owns what `size` means, with Incus' texts, and the disk and modes that a new vol
 
 from __future__ import annotations
 
-import asyncio
 import os
 import stat
 from collections.abc import Mapping
@@ -16,6 +15,7 @@ from incus_actors.domain.disk_devices import state_bytes
 from incus_actors.drivers.base import DriverError
 from incus_actors.drivers.images.base import ImageFiles
 from incus_actors.drivers.storage.base import BLOCK_SIZE_DEFAULT, DISK_FILE
+from incus_actors.drivers.storage.pool_threads import on_pool
 from incus_actors.drivers.storage.specs import Usage, VolumeSpec
 from incus_actors.errors import BadRequestError, MemberError
 from incus_actors.model.config_values import parse_size
@@ -54,7 +54,7 @@ def enlarge(volume: VolumeSpec, disk: Path, size: int) -> None:
 
 async def check_beside(tree: Path, config: Mapping[str, str]) -> None:
     """Raise MemberError if more has come beside a disk than `size.state` of its volume's `config` leaves room for: no quota counts that."""
-    await asyncio.to_thread(_check_beside, tree, state_bytes(config) + BESIDE_BYTES_MAX)
+    await on_pool(_check_beside, tree, state_bytes(config) + BESIDE_BYTES_MAX)
 
 
 def _check_beside(tree: Path, most: int) -> None:
@@ -75,7 +75,7 @@ def _check_beside(tree: Path, most: int) -> None:
 async def disk_usage(disk: Path) -> Usage | None:
     """Return what is written of a disk, and its size; None if it is no file just now."""
     try:
-        found = await asyncio.to_thread(disk.stat)
+        found = await on_pool(disk.stat)
     except OSError:
         return None
     return Usage(min(found.st_blocks * 512, found.st_size), found.st_size) if stat.S_ISREG(found.st_mode) else None
@@ -121,3 +121,10 @@ def _fit_machine(volume: VolumeSpec, disk: Path, *, is_new: bool) -> None:
             raise BadRequestError(f"Source image size ({there}) exceeds specified volume size ({size})")
         os.fchmod(file.fileno(), 0o600)
         os.ftruncate(file.fileno(), max(size, there))
+
+
+def disk_at(found: Path) -> tuple[Path, int]:
+    """Return the disk that a path is, or has in it, and its size. Raises OSError."""
+    path = found if found.is_file() or found.is_block_device() else found / DISK_FILE
+    with path.open("rb") as file:
+        return path, file.seek(0, 2)

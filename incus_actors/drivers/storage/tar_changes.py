@@ -5,7 +5,6 @@ Owns what of tar's notes counts, and from when. Used for instances that move; mu
 
 from __future__ import annotations
 
-import asyncio
 import contextlib
 import os
 import time
@@ -18,6 +17,7 @@ from incus_actors.drivers.child import helper_argv
 from incus_actors.drivers.helpers.storage.changes_helper import vanished
 from incus_actors.drivers.storage import trees
 from incus_actors.drivers.storage.path_storage import tar_of
+from incus_actors.drivers.storage.pool_threads import on_pool
 
 #: tar's exit code; it is 2 for what goes while the tree is looked through, as for a disk that fails
 _CHANGED: Final = 1
@@ -44,11 +44,11 @@ async def changes_of(path: Path, notes: Path, *, still: bool) -> AsyncGenerator[
         if error.code != _CHANGED and (still or not lines or others):
             raise
         if not error.is_whole or gone is None:  # who knows what was not read: all comes again
-            await asyncio.to_thread(files.unlink, missing_ok=True)
+            await on_pool(files.unlink, missing_ok=True)
             return
         unread = set(map(os.fsdecode, gone))
     if not still:
-        await asyncio.to_thread(_count_from, files, began)
+        await on_pool(_count_from, files, began)
         await commands.run(*helper_argv("storage/notes_helper", str(files), *unread), timeout_s=trees.SYNC_S)
 
 

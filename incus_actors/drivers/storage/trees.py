@@ -15,6 +15,7 @@ from pathlib import Path
 
 from incus_actors.drivers.base import DriverError
 from incus_actors.drivers.commands import CommandError, run
+from incus_actors.drivers.storage.pool_threads import listed
 
 INCOMING, DELETING, SENDING = ".incoming-", ".deleting-", ".sending-"
 UNFINISHED = (INCOMING, DELETING, SENDING)
@@ -46,7 +47,7 @@ async def remove_tree(path: Path) -> None:
 
 async def empty_tree(path: Path) -> None:
     """Remove what is in a directory. Raises DriverError."""
-    for entry in list(path.iterdir()):
+    for entry in await listed(path):
         await remove_tree(entry)
 
 

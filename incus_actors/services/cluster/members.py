@@ -6,7 +6,6 @@ state; cluster_routes.py calls it. Must never contact an offline member on a rea
 
 from __future__ import annotations
 
-import asyncio
 import os
 from collections.abc import Callable, Mapping
 
@@ -28,6 +27,7 @@ from incus_actors.domain.members import (
     without_quorum,
 )
 from incus_actors.domain.placement import Candidate
+from incus_actors.drivers.storage.pool_threads import on_pool
 from incus_actors.errors import (
     ApiError,
     BadRequestError,
@@ -262,7 +262,7 @@ class MembersService:
                 free_swap=host.free_swap,
                 processes=host.processes,
             ),
-            storage_pools=await asyncio.to_thread(_pool_usage, sources),
+            storage_pools=await on_pool(_pool_usage, sources),
         )
 
     # -- shared ---------------------------------------------------------------------------------------------------

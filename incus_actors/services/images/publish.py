@@ -6,7 +6,6 @@ Must never read a volume that is in use.
 
 from __future__ import annotations
 
-import asyncio
 import contextlib
 import time
 from collections.abc import AsyncIterator, Callable
@@ -19,6 +18,7 @@ from incus_actors.actors.storage.messages import ActivateVolume, VolumeUsage
 from incus_actors.drivers.base import ProgressReport, RunStatus
 from incus_actors.drivers.images.metadata import read_metadata
 from incus_actors.drivers.images.pack import pack
+from incus_actors.drivers.storage.pool_threads import on_pool
 from incus_actors.errors import ApiError, BadRequestError, NotFoundError
 from incus_actors.model.caller import Caller
 from incus_actors.model.images import ImageAliasPost, ImagesPost
@@ -67,7 +67,7 @@ class PublishService:
         caller: Caller,
     ) -> str:
         project = record.project
-        metadata = await asyncio.to_thread(read_metadata, volume)
+        metadata = await on_pool(read_metadata, volume)
         metadata |= {"architecture": record.architecture, "creation_date": int(time.time())}
         metadata["expiry_date"] = _seconds(post.expires_at)
         metadata["properties"] = {**(metadata.get("properties") or {}), **post.properties}

@@ -18,6 +18,7 @@ from incus_actors.actors.storage.messages import ActivateVolume
 from incus_actors.domain.instances import idmap_json
 from incus_actors.drivers.images.metadata import write_plain
 from incus_actors.drivers.rootfs import IDS, RootfsOwners
+from incus_actors.drivers.storage.pool_threads import on_pool
 from incus_actors.drivers.storage.specs import NOTES
 from incus_actors.errors import ConflictError, NotFoundError
 from incus_actors.model.caller import Caller
@@ -147,10 +148,10 @@ class InstanceBackupService:
         check_idle(self._host, record)
         row, volume = self._volume(record), self._host.volume_of(record)
         root = await self._system.ref(STORAGE_PATH).ask(ActivateVolume(volume), deadline_s=60)
-        found = self._described(record, row, root, alone=wish.volume_only)
+        found = await self._described(record, row, root, alone=wish.volume_only)
         text = await asyncio.to_thread(dump, found)
         if wish.optimized_storage:  # such a stream has the volume as it is
-            await asyncio.to_thread(write_plain, root / NOTES, text)
+            await on_pool(write_plain, root / NOTES, text)
         snapshots = tuple(snapshot["name"] for snapshot in found.get("snapshots", ()))
         return Contents(
             row,
@@ -164,12 +165,12 @@ class InstanceBackupService:
         """Return what an archive says of an instance, and what other servers are told. Raises ApiError."""
         volume = self._host.volume_of(record)
         root = await self._system.ref(STORAGE_PATH).ask(ActivateVolume(volume), deadline_s=60)
-        return self._described(record, self._volume(record), root, alone=alone)
+        return await self._described(record, self._volume(record), root, alone=alone)
 
-    def _described(self, record: InstanceRecord, row: VolumeRow, root: Path, *, alone: bool) -> dict[str, Any]:
+    async def _described(self, record: InstanceRecord, row: VolumeRow, root: Path, *, alone: bool) -> dict[str, Any]:
         instance = self._life.get(record.project, record.name)
         if record.type == "container":
-            instance.config = {**(instance.config or {}), "volatile.last_state.idmap": _owners(root)}
+            instance.config = {**(instance.config or {}), "volatile.last_state.idmap": await on_pool(_owners, root)}
         kept = [] if alone else [one for one in self._snapshots.rows(record) if not one.phase]
         shown_ones = {one.name: one for one in self._snapshots.all_of(record.project, record.name)}
         profiles = [

@@ -6,7 +6,6 @@ requests.py. Must never leave a copy with less than it says.
 
 from __future__ import annotations
 
-import asyncio
 from collections.abc import Sequence
 
 from msgspec import Struct
@@ -16,6 +15,7 @@ from incus_actors.actors.instances.disks import spec_of
 from incus_actors.actors.runtime.system import ActorSystem
 from incus_actors.actors.storage.messages import ActivateVolume, CopyVolume, ReceiveVolume
 from incus_actors.drivers.base import RunStatus
+from incus_actors.drivers.storage.pool_threads import on_pool
 from incus_actors.drivers.storage.specs import VolumeSpec
 from incus_actors.drivers.storage.volume_frames import Unpacking
 from incus_actors.drivers.templates import mark
@@ -61,7 +61,7 @@ class InstanceCopyService:
             self._host.check(rows.guards)
             await self._fill(volume, source, report)
             path = await self._system.ref(STORAGE_PATH).ask(ActivateVolume(volume), deadline_s=60)
-            await asyncio.to_thread(mark, path, "copy")
+            await on_pool(mark, path, "copy")
             return rows
 
         origin = Origin(

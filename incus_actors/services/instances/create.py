@@ -293,7 +293,7 @@ class InstanceCreator:
             await self._host.driver.check(plan.spec)
             await finish_leftovers(self._host, self._plans, plan.new.project_id, plan.new.name)
             volume = VolumeSpec(pool_spec(plan.pool), checked.post.name, checked.project, type_of(checked.post))
-            await asyncio.to_thread(self._host.check_new, volume)  # on btrfs a look waits for others' snapshots
+            await self._host.check_new(volume)
         except ApiError as error:
             raise BadRequestError(f"{RECORD}{error}") from None
         instance_id = 0

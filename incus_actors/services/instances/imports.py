@@ -6,7 +6,6 @@ is to have the instance. Must never believe an archive: its settings pass the ch
 
 from __future__ import annotations
 
-import asyncio
 import contextlib
 import json
 from collections.abc import AsyncGenerator, AsyncIterator, Iterable, Mapping
@@ -24,6 +23,7 @@ from incus_actors.drivers.rootfs import MARKER
 from incus_actors.drivers.storage.arriving_backup import ArrivingArchive, look
 from incus_actors.drivers.storage.backup_files import Archive, Chunks
 from incus_actors.drivers.storage.base import BACKUP, backup_prefix
+from incus_actors.drivers.storage.pool_threads import on_pool
 from incus_actors.drivers.storage.specs import VolumeSpec
 from incus_actors.drivers.templates import MARKER as TRIGGER
 from incus_actors.errors import ApiError, BadRequestError, ForbiddenError, NotFoundError
@@ -189,7 +189,7 @@ class InstanceImportService:
         volume = VolumeSpec(pool_spec(host.pool(pool)), name, project, kind)
         driver = host.storage[volume.pool.driver]
         trees = [driver.snapshot_path(volume, snapshot.name) for snapshot in index.snapshots]
-        await asyncio.to_thread(_write_notes, driver.volume_path(volume), trees, index)
+        await on_pool(_write_notes, driver.volume_path(volume), trees, index)
         instance_id = await self._creator.adopt(checked, origin, caller)
         if index.snapshots:
             await host.commit(joined(*(transactions.insert(instance_id, one) for one in index.snapshots)))

@@ -18,6 +18,7 @@ from incus_actors.actors.host import Host
 from incus_actors.actors.instances.snapshot_plans import check_no_plan
 from incus_actors.consensus.commit import Expect
 from incus_actors.drivers.images import metadata as files
+from incus_actors.drivers.storage.pool_threads import on_pool
 from incus_actors.errors import MemberError
 from incus_actors.model.caller import Caller
 from incus_actors.services.instances.instances import InstanceService
@@ -65,7 +66,7 @@ class MetadataService:
 
     async def _at(self, instance: tuple[str, str], work: Callable[[Path], T]) -> T:
         async with self._instances.mounted(*instance) as record:
-            return await asyncio.to_thread(work, self._host.volume_path(self._host.volume_of(record)))
+            return await on_pool(work, self._host.volume_path(self._host.volume_of(record)))
 
     async def _write(self, instance: tuple[str, str], work: Callable[[Path], object]) -> None:
         """Raises BadRequestError while the instance moves, also if that has begun meanwhile: the change may have been left behind."""

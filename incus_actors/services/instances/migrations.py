@@ -22,6 +22,7 @@ from incus_actors.drivers import templates
 from incus_actors.drivers.base import RunStatus
 from incus_actors.drivers.images.metadata import write_plain
 from incus_actors.drivers.rootfs import MARKER
+from incus_actors.drivers.storage.pool_threads import on_pool
 from incus_actors.drivers.storage.specs import VolumeSpec
 from incus_actors.errors import ApiError, MemberError, NotFoundError, NotImplementedHereError
 from incus_actors.model.architectures import native, number_of
@@ -160,7 +161,7 @@ class InstanceMigrationService:
         await arrival.fill(volume, lambda path: note_ids(path, index))
         path = await self._system.ref(STORAGE_PATH).ask(ActivateVolume(volume), deadline_s=60)
         if origin.trigger:
-            await asyncio.to_thread(templates.mark, path, origin.trigger)
+            await on_pool(templates.mark, path, origin.trigger)
         return rows
 
     async def _snapshots_in(

@@ -5,13 +5,13 @@ Owns when it is written: whenever an instance begins to run, beside that. Must n
 
 from __future__ import annotations
 
-import asyncio
 import logging
 
 import msgspec
 
 from incus_actors.actors.host import Host
 from incus_actors.drivers.images.metadata import write_plain
+from incus_actors.drivers.storage.pool_threads import on_pool
 from incus_actors.drivers.storage.specs import NOTES
 from incus_actors.errors import ApiError
 from incus_actors.services.instances.backups import InstanceBackupService
@@ -43,4 +43,4 @@ class InstanceNotes:
         """Write down how an instance of this member is configured, with its snapshots. Raises ApiError, OSError."""
         found = await self._backups.description(record, alone=False)
         path = self._host.volume_path(self._host.volume_of(record)) / NOTES
-        await asyncio.to_thread(write_plain, path, msgspec.json.encode(found))  # JSON is YAML
+        await on_pool(write_plain, path, msgspec.json.encode(found))  # JSON is YAML

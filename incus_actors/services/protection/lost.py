@@ -7,7 +7,6 @@ nor believe what is in the volume: whoever may have volumes could write to it.
 
 from __future__ import annotations
 
-import asyncio
 from typing import Final
 
 from msgspec import Struct
@@ -20,6 +19,7 @@ from incus_actors.domain import instances as rules
 from incus_actors.domain.leases.leases import LOST, LOST_FROM, LOST_SINCE, LOST_UNTIL
 from incus_actors.domain.members import parse_rfc3339_ns
 from incus_actors.drivers.storage.backup_trees import check_tree
+from incus_actors.drivers.storage.pool_threads import on_pool
 from incus_actors.drivers.storage.specs import VolumeSpec
 from incus_actors.drivers.storage.written import Written, written_since
 from incus_actors.drivers.templates import mark
@@ -100,7 +100,7 @@ class LostVolumes:
             await storage.ask(CopyVolume(spec_of(self._host, row), volume), deadline_s=WORK_S)
             path = await storage.ask(ActivateVolume(volume), deadline_s=60)
             await check_tree(volume, path)
-            await asyncio.to_thread(mark, path, "copy")
+            await on_pool(mark, path, "copy")
 
         architecture = native() if original is None else original.architecture
         image = "" if original is None else original.config.get("volatile.base_image", "")

@@ -23,6 +23,8 @@ from incus_actors.drivers.storage import backup_files
 from incus_actors.drivers.storage.backup_files import FileItem, TreeItem
 from incus_actors.drivers.storage.base import DISK_FILE, RAW, TAR, backup_prefix
 from incus_actors.drivers.storage.path_storage import tar_of
+from incus_actors.drivers.storage.pool_threads import on_pool
+from incus_actors.drivers.storage.sizes import disk_at
 from incus_actors.drivers.storage.specs import VolumeSpec
 from incus_actors.drivers.storage.spool import as_file, save
 from incus_actors.errors import BadRequestError, ConflictError, NotFoundError
@@ -275,10 +277,5 @@ def check_name(name: str) -> None:
 
 async def _disk(found: Path, name: str) -> FileItem:
     """Return a disk as one file of the archive."""
-    path = found if found.is_file() or found.is_block_device() else found / DISK_FILE
-    return FileItem(name, await asyncio.to_thread(_size_of, path), backup_files.plain_file(path))
-
-
-def _size_of(path: Path) -> int:
-    with path.open("rb") as file:
-        return file.seek(0, 2)
+    path, size = await on_pool(disk_at, found)
+    return FileItem(name, size, backup_files.plain_file(path))

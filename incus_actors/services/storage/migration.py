@@ -27,6 +27,7 @@ from incus_actors.actors.storage.messages import Bring, CreateVolume, ReceiveVol
 from incus_actors.drivers import rsync
 from incus_actors.drivers.rsync import Wire
 from incus_actors.drivers.storage.base import RAW, TAR, choose_form
+from incus_actors.drivers.storage.pool_threads import on_pool
 from incus_actors.drivers.storage.specs import VolumeSpec
 from incus_actors.drivers.storage.volume_frames import Unpacking
 from incus_actors.errors import ApiError, BadRequestError, MemberError, NotImplementedHereError
@@ -225,7 +226,7 @@ class Arrival(Struct):
             if self.offer.runs and not snapshot:  # a real Incus sends what has changed meanwhile, in a second run
                 await receive(path, self.line.files, whole=False)
             if self.form != WHOLE:
-                await asyncio.to_thread(after, path)
+                await on_pool(after, path)
 
         return bring
 

@@ -198,7 +198,7 @@ class VolumeService:
         )
         owner, counted = tools.project_name(project), volume_subject(post.name, pool, config.get("size", ""))
         project_guard.check_size(tools.host.database(), owner, VOLUME, post.name, config)
-        tools.host.check_new(VolumeSpec(here, post.name, owner, "custom", config, content))  # type: ignore[arg-type]
+        await tools.host.check_new(VolumeSpec(here, post.name, owner, "custom", config, content))  # type: ignore[arg-type]
 
         async def attempt() -> Outcome:
             room = project_guard.check_volume(tools.host.database(), owner, counted, instead_of=instead_of)
@@ -289,7 +289,7 @@ class VolumeService:
         """Give a volume another name within its pool; disks of instances follow. Raises ConflictError, MemberError."""
         tools = self._tools
         row = self.check_move(address, post, caller)
-        tools.host.check_new(replace(tools.spec(row), name=post.name))
+        await tools.host.check_new(replace(tools.spec(row), name=post.name))
         with tools.plans.new("volume.rename", row.id, {NAME: post.name}) as plan:
             await tools.commit(plan.in_(transactions.still_here(row.id, tools.host.member_id())))
             await tools.run(plan)

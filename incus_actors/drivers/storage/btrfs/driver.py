@@ -26,6 +26,7 @@ from incus_actors.drivers.storage.btrfs.quotas import Quotas
 from incus_actors.drivers.storage.generations import DIRECTORY, Generations
 from incus_actors.drivers.storage.path_storage import PathStorage
 from incus_actors.drivers.storage.path_trees import DIRECTORIES
+from incus_actors.drivers.storage.pool_threads import listed, on_pool
 from incus_actors.drivers.storage.sizes import too_much
 from incus_actors.drivers.storage.specs import PoolSpec, Usage, VolumeSpec
 from incus_actors.durable import sync_directory
@@ -84,13 +85,13 @@ class BtrfsStorage(PathStorage):
         try:
             if self._is_on_file(pool):
                 config = await self._make_on_file(pool, target)
-            elif tools.is_uuid(source) or _is_device(source):
+            elif tools.is_uuid(source) or await on_pool(_is_device, source):
                 config = await self._make_on_device(pool, target)
             else:
                 config = await self._make_on_subvolume(pool, target)
         except OSError as error:
             raise DriverError(f'Failed to create storage pool "{pool.name}": {error.strerror or error}') from error
-        self._make_directories(target)
+        await on_pool(self._make_directories, target)
         return config
 
     def _mount_options(self, pool: PoolSpec) -> str:
@@ -98,14 +99,14 @@ class BtrfsStorage(PathStorage):
         return f"{_OPTIONS},{wanted}" if wanted else _OPTIONS
 
     async def _mount(self, pool: PoolSpec, source: str, target: Path) -> None:
-        target.mkdir(mode=0o711, parents=True, exist_ok=True)
+        await on_pool(target.mkdir, mode=0o711, parents=True, exist_ok=True)
         options = self._mount_options(pool)
-        if source.startswith("/") and not _is_device(source):
+        if source.startswith("/") and not await on_pool(_is_device, source):
             options = f"loop,{options}"  # the device goes with the mount, also after a crash
         try:
             await mounts.mount(source, target, "-t", "btrfs", "-o", options)
         except DriverError:
-            target.rmdir()
+            await on_pool(target.rmdir)
             raise
         if options.startswith("loop,"):
             await loop.bypass_cache(Path(source))
@@ -115,33 +116,33 @@ class BtrfsStorage(PathStorage):
 
         Raises DriverError.
         """
-        if mounts.mounted_at(target) is None:
+        if await on_pool(mounts.mounted_at, target) is None:
             return
-        left = self._left_in(target)
+        left = await on_pool(self._left_in, target)
         if left:
             raise DriverError(f'Storage pool "{pool.name}" is not empty: {", ".join(left[:5])}')
         await mounts.unmount(target)
 
     async def _make_on_file(self, pool: PoolSpec, target: Path) -> dict[str, str]:
         file = self._file(pool)
-        size = pool.config.get("size") or loop.default_size(self._directory)
+        size = pool.config.get("size") or await on_pool(loop.default_size, self._directory)
         config = {**pool.config, "source": str(file), "size": size}
-        if pool.config.get("source") and file.exists():  # made and recorded earlier
+        if bool(pool.config.get("source")) and await on_pool(file.exists):  # made and recorded earlier
             await self.activate_pool(pool)
             return config
-        if file.exists() and mounts.mounted_at(target) is None:
+        if await on_pool(file.exists) and await on_pool(mounts.mounted_at, target) is None:
             await self._mount(pool, str(file), target)
         await self._refuse_or_clear(pool, target)
-        file.unlink(missing_ok=True)
+        await on_pool(file.unlink, missing_ok=True)
         half_made = self._half_made_file(pool)
-        loop.make(half_made, loop.size_bytes(size))
+        await on_pool(loop.make, half_made, loop.size_bytes(size))
         try:
             await commands.run("mkfs.btrfs", "-q", "-L", pool.name[:200], str(half_made))
-            half_made.rename(file)
+            await on_pool(half_made.rename, file)
             await self._mount(pool, str(file), target)
         except BaseException as error:
-            half_made.unlink(missing_ok=True)
-            file.unlink(missing_ok=True)
+            await on_pool(half_made.unlink, missing_ok=True)
+            await on_pool(file.unlink, missing_ok=True)
             if isinstance(error, commands.CommandError):
                 raise DriverError(f"Failed to format sparse file: {error}") from error
             raise
@@ -153,7 +154,8 @@ class BtrfsStorage(PathStorage):
             await self.activate_pool(pool)
             return dict(pool.config)
         await self._refuse_or_clear(pool, target)
-        if mounted := [mount.point for mount in mounts.mounts() if mount.source == str(Path(source).resolve())]:
+        device = str(await on_pool(Path(source).resolve))
+        if mounted := [mount.point for mount in mounts.mounts() if mount.source == device]:
             raise DriverError(f'Source "{source}" is in use: it is mounted at {mounted[0]}')
         found = await tools.identify(source)
         ours = found.kind == "btrfs" and found.label == pool.name[:200]
@@ -173,17 +175,17 @@ class BtrfsStorage(PathStorage):
 
     async def _make_on_subvolume(self, pool: PoolSpec, target: Path) -> dict[str, str]:
         source = Path(pool.config["source"])
-        if source.exists() and not source.is_dir():
+        if await on_pool(source.exists) and not await on_pool(source.is_dir):
             raise DriverError(f'Source "{source}" is neither a block device nor a directory')
         await self._refuse_or_clear(pool, target)
-        if not source.exists():
+        if not await on_pool(source.exists):
             await commands.run("btrfs", "subvolume", "create", str(source))
-            (source / _OWN_MARK).touch(0o600)
-        elif (kind := tools.file_system_of(source)) != "btrfs":
+            await on_pool((source / _OWN_MARK).touch, 0o600)
+        elif (kind := await on_pool(tools.file_system_of, source)) != "btrfs":
             raise DriverError(f"Provided path does not reside on a btrfs filesystem (detected {kind})")
-        elif not tools.is_subvolume(source):
+        elif not await on_pool(tools.is_subvolume, source):
             raise DriverError(f'Source "{source}" is no btrfs subvolume')
-        self._require_empty(source)
+        await on_pool(self._require_empty, source)
         config = {**pool.config, "source": str(source)}
         await self.activate_pool(PoolSpec(pool.name, pool.driver, config))
         return config
@@ -199,22 +201,22 @@ class BtrfsStorage(PathStorage):
         """Mount it if it isn't. Raises DriverError."""
         target = self._default_path(pool)
         source = pool.config.get("source", "") or str(self._file(pool))
-        if mounts.mounted_at(target) is None and source != str(target):
+        if await on_pool(mounts.mounted_at, target) is None and source != str(target):
             if tools.is_uuid(source):
                 await self._mount(pool, f"UUID={source}", target)
-            elif Path(source).is_dir():
-                target.mkdir(mode=0o711, parents=True, exist_ok=True)
+            elif await on_pool(Path(source).is_dir):
+                await on_pool(target.mkdir, mode=0o711, parents=True, exist_ok=True)
                 await mounts.mount(source, target, "--bind")
             else:
                 await self._mount(pool, source, target)
-        self._make_directories(target)
+        await on_pool(self._make_directories, target)
 
     async def update_pool(self, pool: PoolSpec, old: Config) -> None:
         """Grow the loop file, take over mount options. Raises MemberError "Pool cannot be shrunk", DriverError."""
         target, file = self._default_path(pool), self._file(pool)
         size = pool.config.get("size", "")
         if size and size != old.get("size", ""):
-            if not file.exists() or pool.config.get("source") != str(file):
+            if not await on_pool(file.exists) or pool.config.get("source") != str(file):
                 raise DriverError("Cannot resize non-loopback pools")
             loop.size_bytes(size)
             await loop.grow(file, loop.size_bytes(size))
@@ -226,26 +228,26 @@ class BtrfsStorage(PathStorage):
         """Remove it. Raises DriverError if volumes are left. Idempotent."""
         target, file = self._default_path(pool), self._file(pool)
         source = pool.config.get("source", "") or str(file)
-        mounted = mounts.mounted_at(target) is not None
+        mounted = await on_pool(mounts.mounted_at, target) is not None
         if mounted or source == str(target):
             await self._empty_directories(pool)
             await self.drop_tree(target / DIRECTORY)
         if mounted:
             await mounts.unmount(target)
         if source == str(file):
-            self._half_made_file(pool).unlink(missing_ok=True)
-            file.unlink(missing_ok=True)
-        elif not tools.is_uuid(source) and (Path(source) / _OWN_MARK).exists():
+            await on_pool(self._half_made_file(pool).unlink, missing_ok=True)
+            await on_pool(file.unlink, missing_ok=True)
+        elif not tools.is_uuid(source) and await on_pool((Path(source) / _OWN_MARK).exists):
             await tools.delete_subvolume(Path(source))
         with contextlib.suppress(FileNotFoundError, OSError):
-            target.rmdir()
+            await on_pool(target.rmdir)
         self._quotas.forget(target)
 
     # --- trees ----------------------------------------------------------------------------------------------
 
     async def make_tree(self, path: Path) -> None:
         """Make a subvolume."""
-        path.parent.mkdir(mode=0o711, parents=True, exist_ok=True)
+        await on_pool(path.parent.mkdir, mode=0o711, parents=True, exist_ok=True)
         await commands.run("btrfs", "subvolume", "create", str(path))
 
     @contextlib.asynccontextmanager
@@ -283,7 +285,7 @@ class BtrfsStorage(PathStorage):
         """Make it read-only or writable as it is to be; the kernel moves no read-only subvolume to another directory."""
         if readonly and source.parent == target.parent:  # a snapshot would have everything written to the disk first
             await commands.run("btrfs", "property", "set", "-t", "subvol", str(source), "ro", "true")
-            await asyncio.to_thread(source.rename, target)
+            await on_pool(source.rename, target)
             return
         await self.clone_tree(source, target, readonly=readonly)
 
@@ -302,7 +304,7 @@ class BtrfsStorage(PathStorage):
         path = self.snapshot_path(volume, snapshot)
         await self.drop_tree(path)
         with contextlib.suppress(OSError):
-            path.parent.rmdir()  # only the last one succeeds
+            await on_pool(path.parent.rmdir)  # only the last one succeeds
 
     async def limit(self, pool: PoolSpec, path: Path, size: int) -> None:
         """Set the quota group of a subvolume; nothing is switched on before the first size."""
@@ -344,7 +346,7 @@ class BtrfsStorage(PathStorage):
         removed = await super().reconcile(pool)
         removed += [f"unfinished generation {name} removed" for name in await self._generations.tidy(pool)]
         root = self._default_path(pool)
-        if mounts.mounted_at(root) is not None and await self._quotas.are_on(root):
+        if await on_pool(mounts.mounted_at, root) is not None and await self._quotas.are_on(root):
             await tools.forget_stale_groups(root)
         return removed
 
@@ -387,7 +389,7 @@ class BtrfsStorage(PathStorage):
         if form != BTRFS:
             await super().take_in(volume, form, chunks, target, before)
             return
-        known = {entry.name for entry in target.parent.iterdir()}
+        known = {entry.name for entry in await listed(target.parent)}
 
         def come() -> list[Path]:
             return [entry for entry in target.parent.iterdir() if entry.name not in known]
@@ -397,7 +399,7 @@ class BtrfsStorage(PathStorage):
             room = self.room(volume)
             async for chunk in chunks:
                 yield chunk
-                if room and (made := come()):
+                if room and (made := await on_pool(come)):
                     await self.limit(volume.pool, made[0], room)
                     room = 0
 
@@ -406,9 +408,9 @@ class BtrfsStorage(PathStorage):
         command = ("btrfs", "receive", "-q", "-e", "--chroot", "-m", str(pool), str(target.parent))
         async with contextlib.aclosing(tools.written_behind(held(), pool)) as stream:
             await commands.feed(stream, *command, within=commands.Within((pool,)))
-        if len(made := come()) != 1:
+        if len(made := await on_pool(come)) != 1:
             raise DriverError("The stream of a volume held no subvolume")
-        made[0].rename(target)
+        await on_pool(made[0].rename, target)
 
 
 def _is_device(source: str) -> bool:

@@ -24,6 +24,7 @@ from incus_actors.drivers.base import DriverError
 from incus_actors.drivers.storage.btrfs import calls as kernel
 from incus_actors.drivers.storage.btrfs.calls import in_thread
 from incus_actors.drivers.storage.generations import DIRECTORY, PART, Captured, Subject, part_of
+from incus_actors.drivers.storage.pool_threads import listed, on_pool
 from incus_actors.drivers.storage.specs import PoolSpec, VolumeSpec
 
 if TYPE_CHECKING:
@@ -70,17 +71,17 @@ class BtrfsGenerations:
     async def made_s(self, pool: PoolSpec, name: str) -> float | None:
         """See Generations."""
         try:
-            return (await asyncio.to_thread(kernel.about, self._directory(pool) / name)).made_s
+            return (await on_pool(kernel.about, await on_pool(self._directory, pool) / name)).made_s
         except OSError:
             return None
 
     async def tidy(self, pool: PoolSpec) -> list[str]:
         """At the start of the daemon: remove what did not come whole; return its names."""
         directory = self._storage.pool_path(pool) / DIRECTORY
-        if not directory.is_dir():
+        if not await on_pool(directory.is_dir):
             return []
         whole = await in_thread(_complete, directory)
-        halves = sorted(entry.name for entry in directory.iterdir() if entry.name.partition(PART)[0] not in whole)
+        halves = sorted(entry.name for entry in await listed(directory) if entry.name.partition(PART)[0] not in whole)
         await in_thread(_remove, directory, halves)
         return halves
 
@@ -91,7 +92,7 @@ class BtrfsGenerations:
             snapshots = {self._snapshot_path(subject, name): new for name, new in subject.snapshots.items()}
             attached = {key: storage.volume_path(volume) for key, volume in subject.attached.items()}
             sources[subject.new] = _Sources(storage.volume_path(subject.volume), snapshots, attached)
-        return await in_thread(_capture, self._directory(pool), subjects, sources)
+        return await in_thread(_capture, await on_pool(self._directory, pool), subjects, sources)
 
     def _snapshot_path(self, subject: Subject, name: str) -> Path:
         key, slash, its = name.partition("/")
@@ -102,12 +103,12 @@ class BtrfsGenerations:
         self, pool: PoolSpec, name: str, before: str, _to: int = 0, base: str = ""
     ) -> AsyncGenerator[bytes, None]:
         """See Generations."""
-        directory = self._directory(pool)
+        directory = await on_pool(self._directory, pool)
         attached = volume_in(name)
         for part in (*await in_thread(_parts, directory, name), ""):
             known = f"{base}{part}" if base and part else f"{before}{part}"
             older = directory / (part_of(before, attached) if attached else known) if before else None
-            if (part or attached) and older is not None and not older.is_dir():
+            if (part or attached) and older is not None and not await on_pool(older.is_dir):
                 older = None  # it was attached since
             async with contextlib.aclosing(sent(directory / f"{name}{part}", older, _senders)) as chunks:
                 async for chunk in chunks:
@@ -117,7 +118,12 @@ class BtrfsGenerations:
         self, pool: PoolSpec, parts: AsyncIterator[tuple[str, AsyncIterator[bytes]]]
     ) -> Mapping[str, str]:
         """See Generations. One program takes all of them, one stream after the other."""
-        root, directory, names, problem = self._storage.pool_path(pool), self._directory(pool), list[str](), ""
+        root, directory, names, problem = (
+            self._storage.pool_path(pool),
+            await on_pool(self._directory, pool),
+            list[str](),
+            "",
+        )
 
         async def joined() -> AsyncGenerator[bytes, None]:
             async for name, chunks in parts:
@@ -140,26 +146,30 @@ class BtrfsGenerations:
 
     async def drop(self, pool: PoolSpec, names: Collection[str]) -> Collection[str]:
         """See Generations."""
-        return await in_thread(_remove, self._directory(pool), names)
+        return await in_thread(_remove, await on_pool(self._directory, pool), names)
 
     async def differs(self, pool: PoolSpec, name: str, volume: VolumeSpec) -> bool:
         """See Generations."""
-        return await in_thread(_differs, self._directory(pool), name, self._storage.volume_path(volume))
+        return await in_thread(_differs, await on_pool(self._directory, pool), name, self._storage.volume_path(volume))
 
     async def whose(self, volume: VolumeSpec) -> Collection[str]:
         """See Generations."""
-        return await in_thread(_whose, self._directory(volume.pool), self._storage.volume_path(volume))
+        return await in_thread(_whose, await on_pool(self._directory, volume.pool), self._storage.volume_path(volume))
 
     async def promote(self, pool: PoolSpec, name: str, volume: VolumeSpec, snapshots: Mapping[str, str]) -> None:
         """See Generations."""
-        storage, directory, path = self._storage, self._directory(pool), self._storage.volume_path(volume)
-        if path.exists():
+        storage, directory, path = (
+            self._storage,
+            await on_pool(self._directory, pool),
+            self._storage.volume_path(volume),
+        )
+        if await on_pool(path.exists):
             raise DriverError(f'Volume "{volume.name}" already exists in storage pool "{pool.name}"')
         for snapshot, kept in snapshots.items():
             target = storage.snapshot_path(volume, snapshot)
-            if (directory / kept).is_dir() and not target.exists():
+            if await on_pool((directory / kept).is_dir) and not await on_pool(target.exists):
                 await storage.clone_snapshot(directory / kept, target)
-        path.parent.mkdir(mode=0o711, parents=True, exist_ok=True)
+        await on_pool(path.parent.mkdir, mode=0o711, parents=True, exist_ok=True)
         # At once, and not moved: that would count as a change.
         await in_thread(partial(kernel.snapshot, writable=True), directory / name, path)
         if quota := storage.quota(volume):  # a new subvolume has none by itself

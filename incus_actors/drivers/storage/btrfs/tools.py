@@ -22,6 +22,7 @@ from incus_actors.drivers.child import run_helper
 from incus_actors.drivers.storage import mounts
 from incus_actors.drivers.storage.btrfs import calls as kernel
 from incus_actors.drivers.storage.btrfs.calls import in_thread
+from incus_actors.drivers.storage.pool_threads import on_pool
 from incus_actors.drivers.storage.trees import remove_tree
 from incus_actors.tasks import spawn
 
@@ -159,7 +160,7 @@ async def write_early(path: Path) -> None:
 async def drop(path: Path) -> None:
     """Remove a subvolume with those inside it, or a directory with subvolumes in it. Idempotent. Raises DriverError."""
     try:
-        if not is_subvolume(path):
+        if not await on_pool(is_subvolume, path):
             await _drop_directory(path)
             return
         await delete_subvolume(path)
@@ -172,7 +173,7 @@ async def delete_subvolume(path: Path) -> None:
     try:
         await in_thread(kernel.destroy, path)
     except DriverError:
-        if not path.exists():
+        if not await on_pool(path.exists):
             return
         inner = await subvolumes_below(path)
         if not inner:

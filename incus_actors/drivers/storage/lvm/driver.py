@@ -22,6 +22,7 @@ from incus_actors.drivers.storage.base import BACKUP, BLOCK_SIZE_DEFAULT, RAW, T
 from incus_actors.drivers.storage.lvm import tools
 from incus_actors.drivers.storage.lvm.pools import LvmPools
 from incus_actors.drivers.storage.path_storage import take_tree, tar_of
+from incus_actors.drivers.storage.pool_threads import on_pool
 from incus_actors.drivers.storage.raw_stream import read_disk, write_disk
 from incus_actors.drivers.storage.sizes import CANNOT_SHRINK, fit, own_size, wanted_size
 from incus_actors.drivers.storage.specs import PoolSpec, Usage, VolumeSpec
@@ -61,12 +62,12 @@ class LvmStorage(LvmPools):
     async def activate_volume(self, volume: VolumeSpec) -> Path:
         """Mount it if it isn't; return its path. Raises DriverError."""
         path = self.volume_path(volume)
-        if volume.content == "filesystem" and mounts.mounted_at(path) is None:
+        if volume.content == "filesystem" and await on_pool(mounts.mounted_at, path) is None:
             await self._mount(self.disk_path(volume), path, volume)
         return path
 
     async def _mount(self, device: Path, path: Path, volume: VolumeSpec, *extra: str) -> None:
-        path.mkdir(mode=0o700, exist_ok=True)
+        await on_pool(path.mkdir, mode=0o700, exist_ok=True)
         wanted = volume.config.get("block.mount_options") or volume.pool.config.get("volume.block.mount_options", "")
         options = [tools.mount_options(wanted or _MOUNT_OPTIONS), *extra]
         if file_system_of(volume) == "xfs":
@@ -100,7 +101,7 @@ class LvmStorage(LvmPools):
             else:
                 await self.make(pool, work, wanted_size(volume))
             if volume.content == "filesystem":
-                fit(volume, mountpoint, image)
+                await on_pool(fit, volume, mountpoint, image)
                 await mounts.unmount(mountpoint)
             await self.rename(pool, work, name)
         return await self.activate_volume(volume) if volume.content == "filesystem" else path
@@ -114,7 +115,7 @@ class LvmStorage(LvmPools):
         await self._format(await self.make(volume.pool, name, size_of(volume)), volume)
         await self._mount(self._device(volume.pool, name), mountpoint, volume)
         with contextlib.suppress(OSError):
-            (mountpoint / "lost+found").rmdir()
+            await on_pool((mountpoint / "lost+found").rmdir)
 
     async def _clone(self, source: str, work: str, mountpoint: Path, volume: VolumeSpec) -> None:
         """Make a writable clone of a logical volume, at least as large as `volume` is to be."""
@@ -167,7 +168,7 @@ class LvmStorage(LvmPools):
         if await self.has(volume.pool, name):
             await self._drop(volume.pool, name)
         with contextlib.suppress(OSError):
-            path.rmdir()
+            await on_pool(path.rmdir)
 
     async def rename_volume(self, volume: VolumeSpec, new: VolumeSpec) -> None:
         """Rename within the pool, snapshots too. Raises DriverError if the new name is taken."""
@@ -178,7 +179,7 @@ class LvmStorage(LvmPools):
             await self.rename(volume.pool, self._name(volume, snapshot), self._name(new, snapshot))
         await self.rename(volume.pool, self._name(volume), self._name(new))
         with contextlib.suppress(OSError):
-            old_path.rmdir()
+            await on_pool(old_path.rmdir)
         await self.activate_volume(new)
 
     async def resize_volume(self, volume: VolumeSpec, size: int) -> None:
@@ -199,8 +200,8 @@ class LvmStorage(LvmPools):
     async def volume_usage(self, volume: VolumeSpec) -> Usage:
         """Return what its file system, or its device, uses."""
         path = self.volume_path(volume)
-        if volume.content == "filesystem" and mounts.mounted_at(path) is not None:
-            found = shutil.disk_usage(path)
+        if volume.content == "filesystem" and await on_pool(mounts.mounted_at, path) is not None:
+            found = await on_pool(shutil.disk_usage, path)
             return Usage(used_bytes=found.used, total_bytes=found.total)
         lv = await self.find(volume.pool, self._name(volume))
         return Usage(used_bytes=lv.used_bytes if lv else 0, total_bytes=lv.size if lv else 0)

@@ -20,6 +20,7 @@ from incus_actors.drivers.storage.lvm import tools
 from incus_actors.drivers.storage.lvm.tools import LogicalVolume
 from incus_actors.drivers.storage.mounted_pools import MountedPools
 from incus_actors.drivers.storage.pool_paths import KINDS
+from incus_actors.drivers.storage.pool_threads import on_pool
 from incus_actors.drivers.storage.specs import PoolSpec, Usage, VolumeSpec
 from incus_actors.errors import BadRequestError, MemberError
 from incus_actors.model.config_values import is_true
@@ -85,7 +86,7 @@ class LvmPools(MountedPools):
         except BaseException:
             await self._unmake(made)
             raise
-        self._make_directories(made)
+        await on_pool(self._make_directories, made)
         return config
 
     async def _groups(self) -> dict[str, int]:
@@ -112,13 +113,16 @@ class LvmPools(MountedPools):
         config = {**pool.config, "lvm.vg_name": group}
         own = self._is_on_file(pool)
         if group in await self._groups():
-            if not own or not file.exists() or not await self._is_ours(group, file):
+            if not own or not await on_pool(file.exists) or not await self._is_ours(group, file):
                 raise DriverError(f'A volume group already exists called "{group}"')
             await self._remove_group(group)  # an interrupted attempt of ours
         if own:
             await loop.detach(file)
-            config |= {"source": str(file), "size": pool.config.get("size") or loop.default_size(self._directory)}
-            loop.make(file, loop.size_bytes(config["size"]))
+            config |= {
+                "source": str(file),
+                "size": pool.config.get("size") or await on_pool(loop.default_size, self._directory),
+            }
+            await on_pool(loop.make, file, loop.size_bytes(config["size"]))
             device = await loop.attach(file)
         else:
             device = source
@@ -130,7 +134,7 @@ class LvmPools(MountedPools):
         except BaseException:
             if own:
                 await loop.detach(file)
-                file.unlink(missing_ok=True)
+                await on_pool(file.unlink, missing_ok=True)
             raise
         return config
 
@@ -138,7 +142,7 @@ class LvmPools(MountedPools):
         """Return whether a volume group is on our file, and on nothing else."""
         text = await commands.run("pvs", "--noheadings", "--separator", "|", "-o", "pv_name,vg_name")
         on = {device for device, found in tools.parse_pvs(text).items() if found == group}
-        return bool(on) and on <= set(loop.devices(file))
+        return bool(on) and on <= set(await on_pool(loop.devices, file))
 
     async def _make_thin_pool(self, pool: PoolSpec) -> None:
         group, thin = self._group(pool), self._thin(pool)
@@ -160,7 +164,7 @@ class LvmPools(MountedPools):
         source = pool.config.get("source", "")
         if source == str(file):
             await loop.detach(file)
-            file.unlink(missing_ok=True)
+            await on_pool(file.unlink, missing_ok=True)
         elif source:
             await commands.run("pvremove", "--yes", source)
 
@@ -174,7 +178,7 @@ class LvmPools(MountedPools):
         if pool.config.get("source") == str(file):
             await loop.attach(file)
         await commands.run("vgchange", "--activate", "y", self._group(pool))
-        self._make_directories(pool)
+        await on_pool(self._make_directories, pool)
 
     async def update_pool(self, pool: PoolSpec, old: Config) -> None:
         """Grow the file. Raises MemberError "Pool cannot be shrunk", DriverError."""
@@ -200,7 +204,7 @@ class LvmPools(MountedPools):
             await self._unmake(pool)
         elif self._is_on_file(pool):
             await loop.detach(self._file(pool))
-            self._file(pool).unlink(missing_ok=True)
+            await on_pool(self._file(pool).unlink, missing_ok=True)
         await trees.remove_tree(self.pool_path(pool))
 
     async def pool_usage(self, pool: PoolSpec) -> Usage:
@@ -283,4 +287,4 @@ class LvmPools(MountedPools):
             if await self.has(pool, name):
                 await self._drop(pool, name)
             with contextlib.suppress(OSError):
-                path.rmdir()
+                await on_pool(path.rmdir)

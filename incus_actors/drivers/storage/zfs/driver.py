@@ -24,6 +24,7 @@ from incus_actors.drivers.storage import trees
 from incus_actors.drivers.storage.base import BACKUP, DISK_FILE, RAW, ROUND, TAR
 from incus_actors.drivers.storage.generations import Generations
 from incus_actors.drivers.storage.path_storage import take_tree, tar_of
+from incus_actors.drivers.storage.pool_threads import on_pool
 from incus_actors.drivers.storage.raw_stream import read_disk, write_disk
 from incus_actors.drivers.storage.sizes import check_beside, enlarge, fit, own_size, wanted_size
 from incus_actors.drivers.storage.specs import PoolSpec, Usage, VolumeSpec
@@ -61,8 +62,8 @@ class ZfsStorage(ZfsPools):
     async def activate_volume(self, volume: VolumeSpec) -> Path:
         """Mount it if it isn't; return its path. Raises DriverError."""
         path, dataset = self.volume_path(volume), self.dataset(volume)
-        if not await asyncio.to_thread(os.path.ismount, path) and not await tools.mounted(dataset):
-            path.mkdir(mode=0o700, exist_ok=True)
+        if not await on_pool(os.path.ismount, path) and not await tools.mounted(dataset):
+            await on_pool(path.mkdir, mode=0o700, exist_ok=True)
             await tools.mounting("zfs", "mount", dataset)
         return path
 
@@ -78,7 +79,7 @@ class ZfsStorage(ZfsPools):
                 await self._clone(await self._image(volume.pool, image, progress), dataset, path)
             else:
                 await self._make(dataset, path)
-            fit(volume, path, image)
+            await on_pool(fit, volume, path, image)
             await self._limit(volume, wanted_size(volume))
         except BaseException as error:
             if await tools.exists(dataset):
@@ -103,7 +104,7 @@ class ZfsStorage(ZfsPools):
                     await unpack(image, path, progress)
                     await run("zfs", "snapshot", f"{work}@{_CLONED}")
                     await self.unmount(work)
-                    self._remove_mountpoint(path)  # another mount namespace may keep it busy until then
+                    await on_pool(self._remove_mountpoint, path)  # another mount namespace may keep it busy until then
                     await tools.when_free("zfs", "rename", work, dataset)
                     await run("zfs", "set", "mountpoint=none", dataset)
         return f"{dataset}@{_CLONED}"
@@ -114,7 +115,7 @@ class ZfsStorage(ZfsPools):
             return  # it was never made
         if await tools.exists(self.dataset(volume)) and not await self._generations.retire(volume):
             await self.destroy(self.dataset(volume))
-        self._remove_mountpoint(self.volume_path(volume))
+        await on_pool(self._remove_mountpoint, self.volume_path(volume))
 
     async def rename_volume(self, volume: VolumeSpec, new: VolumeSpec) -> None:
         """Rename within the pool, snapshots too. Raises DriverError if the new name is taken."""
@@ -141,7 +142,7 @@ class ZfsStorage(ZfsPools):
         if not volume.is_disk:
             await self._limit(volume, size)
             return
-        enlarge(volume, await self.activate_volume(volume) / DISK_FILE, size)
+        await on_pool(enlarge, volume, await self.activate_volume(volume) / DISK_FILE, size)
 
     async def volume_usage(self, volume: VolumeSpec) -> Usage:
         """Return what it uses."""
@@ -241,9 +242,9 @@ class ZfsStorage(ZfsPools):
         if not volume.is_disk:
             return 0
         if not snapshot:
-            return (await self.activate_volume(volume) / DISK_FILE).stat().st_size
+            return (await on_pool((await self.activate_volume(volume) / DISK_FILE).stat)).st_size
         async with self.readable(volume, snapshot) as path:
-            return (path / DISK_FILE).stat().st_size
+            return (await on_pool((path / DISK_FILE).stat)).st_size
 
     # --- streams --------------------------------------------------------------------------------------------
 
@@ -323,7 +324,7 @@ class ZfsStorage(ZfsPools):
         stay, until the move has started the instance. Raises DriverError."""
         await tools.when_free("zfs", "rename", dataset, self.dataset(volume))
         try:
-            self.volume_path(volume).mkdir(mode=0o700, exist_ok=True)
+            await on_pool(self.volume_path(volume).mkdir, mode=0o700, exist_ok=True)
             await tools.mounting("zfs", "mount", self.dataset(volume))
             await self._hold(volume, strict=False)
         except BaseException:

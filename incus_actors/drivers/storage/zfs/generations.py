@@ -23,6 +23,7 @@ from incus_actors.drivers import commands
 from incus_actors.drivers.base import DriverError
 from incus_actors.drivers.commands import CommandError, run
 from incus_actors.drivers.storage.generations import DIRECTORY, PART, Captured, Subject, part_of
+from incus_actors.drivers.storage.pool_threads import on_pool
 from incus_actors.drivers.storage.specs import PoolSpec, VolumeSpec
 from incus_actors.drivers.storage.volume_frames import Head, pack
 from incus_actors.drivers.storage.zfs import tools
@@ -88,11 +89,11 @@ class ZfsGenerations:
         return (self._storage.pool_path(pool) / DIRECTORY).is_dir()
 
     async def _prepare(self, pool: PoolSpec) -> None:
-        if not self._has_any(pool):
+        if not await on_pool(self._has_any, pool):
             if not await tools.exists(self._replicas(pool)):
                 await run("zfs", "create", "-o", "mountpoint=none", self._replicas(pool))
             # Whoever takes copies in and whoever makes some may both be the first
-            (self._storage.pool_path(pool) / DIRECTORY).mkdir(mode=0o700, exist_ok=True)
+            await on_pool((self._storage.pool_path(pool) / DIRECTORY).mkdir, mode=0o700, exist_ok=True)
 
     async def _listed(self, pool: PoolSpec, dataset: str = "") -> list[Line]:
         """Return the snapshots that are generations or parts, in the order of their making: all, or those of one dataset."""
@@ -109,7 +110,11 @@ class ZfsGenerations:
 
     async def there(self, pool: PoolSpec) -> list[str]:
         """See Generations."""
-        return sorted(name for name in await self._places(pool) if PART not in name) if self._has_any(pool) else []
+        return (
+            sorted(name for name in await self._places(pool) if PART not in name)
+            if await on_pool(self._has_any, pool)
+            else []
+        )
 
     async def made_s(self, pool: PoolSpec, name: str) -> float | None:
         """See Generations."""
@@ -306,7 +311,7 @@ class ZfsGenerations:
 
     async def tidy(self, pool: PoolSpec) -> list[str]:
         """At the start of the daemon: remove the parts of generations that did not get whole; return their names."""
-        listed = await self._listed(pool) if self._has_any(pool) else []
+        listed = await self._listed(pool) if await on_pool(self._has_any, pool) else []
         found = strays({line.generation for line in listed}, at_rest=True)
         await self._remove(pool, listed, found)
         return sorted(found)
@@ -338,14 +343,18 @@ class ZfsGenerations:
 
     async def whose(self, volume: VolumeSpec) -> Collection[str]:
         """See Generations."""
-        places = await self._places(volume.pool, self._storage.dataset(volume)) if self._has_any(volume.pool) else ()
+        places = (
+            await self._places(volume.pool, self._storage.dataset(volume))
+            if await on_pool(self._has_any, volume.pool)
+            else ()
+        )
         return {name.partition("@")[0] for name in places}
 
     async def promote(self, pool: PoolSpec, name: str, volume: VolumeSpec, snapshots: Mapping[str, str]) -> None:
         """See Generations. The dataset becomes the volume, with all generations that it has."""
         places, dataset = await self._places(pool), self._storage.dataset(volume)
         source = places.get(name, "").partition("@")[0]
-        if await tools.exists(dataset) and (source != dataset or self._storage.has_volume(volume)):
+        if await tools.exists(dataset) and (source != dataset or await on_pool(self._storage.has_volume, volume)):
             raise DriverError(f'Volume "{volume.name}" already exists in storage pool "{pool.name}"')
         if not source:
             raise DriverError(f"There is no generation {name}")
@@ -363,7 +372,7 @@ class ZfsGenerations:
         """Make a copy of a volume that is to go, so that it can follow the instance where that is now; return whether it has generations. Who
         wants no copy of it here removes that."""
         dataset, pool = self._storage.dataset(volume), volume.pool
-        places = await self._places(pool, dataset) if self._has_any(pool) else {}
+        places = await self._places(pool, dataset) if await on_pool(self._has_any, pool) else {}
         if not places:
             return False
         for name in await tools.snapshots_of(dataset):
@@ -377,7 +386,7 @@ class ZfsGenerations:
         aside = f"{self._replicas(pool)}/{uuid.uuid4().hex}"
         await self._storage.unmount(dataset)
         with contextlib.suppress(OSError):  # first: another mount namespace keeps it busy until the directory goes
-            path.rmdir()
+            await on_pool(path.rmdir)
         await tools.when_free("zfs", "rename", dataset, aside)
         for key in ("mountpoint", "quota"):
             await run("zfs", "set", f"{key}=none", aside)

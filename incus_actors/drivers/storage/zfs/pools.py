@@ -22,6 +22,7 @@ from incus_actors.drivers.storage.base import RAW, TAR
 from incus_actors.drivers.storage.generations import DIRECTORY
 from incus_actors.drivers.storage.mounted_pools import MountedPools
 from incus_actors.drivers.storage.pool_paths import KINDS
+from incus_actors.drivers.storage.pool_threads import on_pool
 from incus_actors.drivers.storage.specs import PoolSpec, Usage, VolumeSpec
 from incus_actors.drivers.storage.zfs import tools
 from incus_actors.errors import BadRequestError
@@ -92,7 +93,7 @@ class ZfsPools(MountedPools):
         except BaseException:
             await self._unmake(made)
             raise
-        self._make_directories(made)
+        await on_pool(self._make_directories, made)
         return config
 
     async def _take_dataset(self, pool: PoolSpec, source: str) -> dict[str, str]:
@@ -128,8 +129,11 @@ class ZfsPools(MountedPools):
             await tools.when_free("zpool", "destroy", "-f", name)  # an interrupted attempt of ours
         config = {**pool.config, "zfs.pool_name": name}
         if self._is_on_file(pool):
-            config |= {"source": str(file), "size": pool.config.get("size") or loop.default_size(self._directory)}
-            loop.make(file, loop.size_bytes(config["size"]))
+            config |= {
+                "source": str(file),
+                "size": pool.config.get("size") or await on_pool(loop.default_size, self._directory),
+            }
+            await on_pool(loop.make, file, loop.size_bytes(config["size"]))
         vdev, force = config["source"], [] if source else ["-f"]
         if is_true(pool.config.get("source.wipe")):
             force = ["-f"]
@@ -141,7 +145,7 @@ class ZfsPools(MountedPools):
             await run("zpool", "create", *force, *options, name, vdev)
         except BaseException:
             if vdev == str(file):
-                file.unlink(missing_ok=True)
+                await on_pool(file.unlink, missing_ok=True)
             raise
         return config
 
@@ -156,7 +160,7 @@ class ZfsPools(MountedPools):
             if await tools.exists(name):
                 await tools.when_free("zpool", "destroy", "-f", name)
             if source == str(self._file(pool)):
-                Path(source).unlink(missing_ok=True)
+                await on_pool(Path(source).unlink, missing_ok=True)
             return
         for dataset in _DATASETS:
             if await tools.exists(f"{name}/{dataset}"):
@@ -169,7 +173,7 @@ class ZfsPools(MountedPools):
             source = pool.config.get("source", "")
             where = ["-d", str(Path(source).parent)] if source.startswith("/") else []
             await run("zpool", "import", "-f", *where, name)
-        self._make_directories(pool)
+        await on_pool(self._make_directories, pool)
 
     async def update_pool(self, pool: PoolSpec, old: Config) -> None:
         """Grow the file. Raises MemberError "Pool cannot be shrunk", DriverError."""
@@ -191,7 +195,7 @@ class ZfsPools(MountedPools):
                 raise DriverError(f'Storage pool "{pool.name}" is not empty: {", ".join(left[:5])}')
             await self._unmake(pool)
         elif self._is_on_file(pool):
-            self._file(pool).unlink(missing_ok=True)
+            await on_pool(self._file(pool).unlink, missing_ok=True)
         await trees.remove_tree(self.pool_path(pool))
 
     async def pool_usage(self, pool: PoolSpec) -> Usage:
@@ -229,17 +233,17 @@ class ZfsPools(MountedPools):
                 await self.unmount(dataset)
                 aside = f"{self.root(pool)}/deleted/{fingerprint[:32]}-{uuid.uuid4().hex}"
                 await tools.when_free("zfs", "rename", dataset, aside)
-            self._remove_mountpoint(self.volume_path(volume))
+            await on_pool(self._remove_mountpoint, self.volume_path(volume))
 
     # --- datasets -------------------------------------------------------------------------------------------
 
     async def _make(self, dataset: str, path: Path) -> None:
-        path.mkdir(mode=0o700, exist_ok=True)
+        await on_pool(path.mkdir, mode=0o700, exist_ok=True)
         await tools.mounting("zfs", "create", "-o", f"mountpoint={path}", "-o", "canmount=noauto", dataset)
         await tools.mounting("zfs", "mount", dataset)
 
     async def _clone(self, snapshot: str, dataset: str, path: Path) -> None:
-        path.mkdir(mode=0o700, exist_ok=True)
+        await on_pool(path.mkdir, mode=0o700, exist_ok=True)
         await tools.mounting("zfs", "clone", "-o", f"mountpoint={path}", "-o", "canmount=noauto", snapshot, dataset)
         if not await tools.mounted(dataset):  # zfs-fuse mounts clones whatever canmount says
             await tools.mounting("zfs", "mount", dataset)
@@ -262,13 +266,13 @@ class ZfsPools(MountedPools):
             raise
         if path.is_absolute():
             # First: a mount namespace that was made meanwhile has it mounted still, and keeps it busy until the directory goes.
-            self._remove_mountpoint(path)
+            await on_pool(self._remove_mountpoint, path)
         try:
             await tools.when_free("zfs", "destroy", "-r", dataset)
         except BaseException:
             if path.is_absolute():
                 with contextlib.suppress(OSError):
-                    path.mkdir(mode=0o700)
+                    await on_pool(path.mkdir, mode=0o700)
                 with contextlib.suppress(DriverError):  # the first error is the one that counts
                     await tools.mounting("zfs", "mount", dataset)
             raise
@@ -285,12 +289,12 @@ class ZfsPools(MountedPools):
         await self.unmount(dataset)
         if new != dataset:
             await tools.when_free("zfs", "rename", dataset, new)
-        path.mkdir(mode=0o700, exist_ok=True)
+        await on_pool(path.mkdir, mode=0o700, exist_ok=True)
         await tools.mounting("zfs", "set", f"mountpoint={path}", new)
         if not await tools.mounted(new):
             await tools.mounting("zfs", "mount", new)
         if old_path != path and old_path.is_absolute():
-            self._remove_mountpoint(old_path)
+            await on_pool(self._remove_mountpoint, old_path)
 
     @contextlib.asynccontextmanager
     async def _working(self, pool: PoolSpec) -> AsyncIterator[tuple[str, Path]]:
@@ -304,4 +308,4 @@ class ZfsPools(MountedPools):
         finally:
             if await tools.exists(dataset):
                 await self.destroy(dataset)
-            self._remove_mountpoint(path)
+            await on_pool(self._remove_mountpoint, path)

@@ -1,0 +1,40 @@
+"""Threads for calls on the files of storage pools: a pool that hangs keeps waiting only those who use it.
+
+Owns these threads. Used wherever a coroutine touches a pool (tests/drivers/storage/test_pool_threads.py checks that); must never share them with
+other work of the daemon.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Callable
+from concurrent.futures import ThreadPoolExecutor
+from functools import partial
+from pathlib import Path
+from typing import Final, ParamSpec, TypeVar
+
+P = ParamSpec("P")
+R = TypeVar("R")
+
+CANCELLED_S: Final = 2.0  #: how long a cancelled caller still waits for its call
+
+#: Made only while all others are busy. So many, because each call to a pool that hangs keeps one.
+_threads: Final = ThreadPoolExecutor(1024, "pool")
+
+
+async def on_pool(work: Callable[P, R], /, *given: P.args, **named: P.kwargs) -> R:
+    """Return what `work` returns, and raise what it raises.
+
+    A caller that is cancelled waits for the call, so that its cleanup doesn't overtake it; but only for CANCELLED_S.
+    """
+    call = asyncio.get_running_loop().run_in_executor(_threads, partial(work, *given, **named))
+    try:
+        return await asyncio.shield(call)
+    except asyncio.CancelledError:
+        await asyncio.wait([asyncio.gather(call, return_exceptions=True)], timeout=CANCELLED_S)
+        raise
+
+
+async def listed(directory: Path, pattern: str = "") -> list[Path]:
+    """Return the entries of a directory, or those that match a pattern. Raises OSError."""
+    return await on_pool(lambda: list(directory.glob(pattern) if pattern else directory.iterdir()))

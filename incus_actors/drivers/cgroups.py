@@ -48,6 +48,11 @@ class CgroupLayout(Struct, frozen=True):
             return self.v2 / path
         return None
 
+    def limiting(self) -> frozenset[str]:
+        """Return the controllers that can limit containers: where there are groups of both versions, liblxc leaves the limits of version 2
+        out without a word."""
+        return frozenset(self.v1 or self.v2_controllers)
+
     def roots(self) -> list[Path]:
         """Return every hierarchy once."""
         return list(_distinct(tuple(self.v1.values()), self.v2))

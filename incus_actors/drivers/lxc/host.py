@@ -157,8 +157,7 @@ class LxcHost:
     def machine(self) -> Machine:
         """Return what limits are measured against."""
         layout = self.layout
-        # Where there are groups of both versions, liblxc leaves the limits of version 2 out without a word.
-        usable = layout.v1 or layout.v2_controllers
+        usable = layout.limiting()
         versions = {name: 1 if layout.v1 else 2 for name in _CONTROLLERS if name in usable}
         if not layout.v1 and layout.v2 is not None:
             versions["devices"] = 2  # by BPF, no controller file

@@ -47,6 +47,7 @@ class WarningKind(Enum):
     UNFINISHED_WORK = _Kind(UNFINISHED_WORK, "Unfinished work", "moderate")  # ours: Incus has no such number
     PART_FAILS = _Kind(1001, "Part of the daemon keeps failing", "high")  # ours: Incus has no such thing
     KERNEL_LIMITS = _Kind(1002, "Kernel limits too low", "moderate")  # ours, too
+    CONTROLLERS = _Kind(1020, "Control group controllers missing", "high")  # ours, too
     # Ours: Incus takes nothing over.
     UNPROTECTED = _Kind(Concern.UNPROTECTED, "Instance unprotected", "low")
     BEHIND = _Kind(Concern.BEHIND, "Copy is behind", "moderate")

@@ -2,10 +2,12 @@
 
 from __future__ import annotations
 
+from pathlib import Path
+
 import pytest
 from actor_kit import until
 
-from incus_actors.drivers import host_limits
+from incus_actors.drivers import cgroups, host_limits
 from incus_actors.errors import BadRequestError, ForbiddenError, NotFoundError
 from incus_actors.services.server.kernel_limits import KernelLimits
 from incus_actors.services.server.warnings import WarningKind
@@ -67,10 +69,14 @@ async def test_what_was_resolved_long_ago_is_forgotten(kit, monkeypatch):
     assert {warning.location for warning in kit.services.warnings.list()} == {"node4", "node5", ""}
 
 
+ALL = cgroups.CgroupLayout(v2_controllers=frozenset({"memory", "pids"}))
+
+
 async def test_low_limits_of_the_kernel_are_a_warning_until_they_are_right(kit, monkeypatch):
     await kit.add_member(2, "node2")
     low = ["kernel.keys.maxkeys = 200"]
     monkeypatch.setattr(host_limits, "lacking", lambda: low)
+    monkeypatch.setattr(cgroups, "detect", lambda: ALL)
 
     async def certain() -> None:
         pass
@@ -87,4 +93,32 @@ async def test_low_limits_of_the_kernel_are_a_warning_until_they_are_right(kit, 
     assert "kernel.keys.maxkeys = 200; copy packaging/incus-actors.sysctl.conf to /etc/sysctl.d" in one.last_message
     low.clear()
     begin()
+    await until(lambda: kit.services.warnings.list()[0].status == "resolved")
+
+
+@pytest.mark.parametrize(
+    ("layout", "text"),
+    [
+        (
+            cgroups.CgroupLayout(),
+            "exceed limits.memory and limits.processes: the control groups have no memory or pids",
+        ),
+        (cgroups.CgroupLayout({"pids": Path()}, Path(), frozenset({"memory"})), "exceed limits.memory: "),
+    ],
+)
+async def test_missing_controllers_are_a_warning_until_they_are_there(kit, monkeypatch, layout, text):
+    await kit.add_member(2, "node2")
+    monkeypatch.setattr(host_limits, "lacking", list)
+
+    async def certain() -> None:
+        pass
+
+    monkeypatch.setattr(cgroups, "detect", lambda: layout)
+    KernelLimits(kit.services.warnings, lambda: 2, certain).look()
+    await until(kit.services.warnings.list)
+    (one,) = kit.services.warnings.list()
+    assert (one.type, one.location, one.severity) == ("Control group controllers missing", "node2", "high")
+    assert text in one.last_message
+    monkeypatch.setattr(cgroups, "detect", lambda: ALL)
+    KernelLimits(kit.services.warnings, lambda: 2, certain).look()
     await until(lambda: kit.services.warnings.list()[0].status == "resolved")

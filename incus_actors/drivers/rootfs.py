@@ -67,12 +67,16 @@ class RootfsOwners:
             timeout_s=_SHIFT_TIMEOUT_S,
         )
         await on_pool(_open_to, volume, base)
-        temporary = volume / f"{MARKER}.new"
-        await on_pool(temporary.unlink, missing_ok=True)
-        flags = os.O_WRONLY | os.O_CREAT | os.O_EXCL | os.O_NOFOLLOW | os.O_CLOEXEC
-        with os.fdopen(await on_pool(os.open, temporary, flags, 0o644), "w") as file:
-            file.write(f"{base[0]} {base[1]}\n")
-        temporary.replace(marker)
+        await on_pool(_write_marker, volume, base)
+
+
+def _write_marker(volume: Path, base: tuple[int, int]) -> None:
+    temporary = volume / f"{MARKER}.new"
+    temporary.unlink(missing_ok=True)
+    flags = os.O_WRONLY | os.O_CREAT | os.O_EXCL | os.O_NOFOLLOW | os.O_CLOEXEC
+    with os.fdopen(os.open(temporary, flags, 0o644), "w") as file:
+        file.write(f"{base[0]} {base[1]}\n")
+    temporary.replace(volume / MARKER)
 
 
 def _open_to(volume: Path, base: tuple[int, int]) -> None:

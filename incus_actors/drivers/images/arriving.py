@@ -80,7 +80,7 @@ class Arrival:
         if self._has_ended and not self._readers:
             self._close()
 
-    def read_bytes(self) -> int:
+    def bytes_read(self) -> int:
         """Return how much of the file has been read."""
         return int.from_bytes(os.pread(self.progress, 8, _READ_AT), "little")
 

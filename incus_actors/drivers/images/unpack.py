@@ -178,7 +178,7 @@ async def _extract(
         words = helper_argv("arriving_helper", *map(str, numbers), str(place), *unpacker)
 
         async def tell(_pid: int) -> None:
-            report(arrival.read_bytes())
+            report(arrival.bytes_read())
 
         await _run(words, tell, descriptors=(arrival.file, arrival.progress))
     finally:

@@ -64,7 +64,8 @@ class Module:
         text = ast.unparse(call.func)
         (first, dot, rest), last = text.partition("."), text.rpartition(".")[2]
         imported = first in self.imported and first.islower()
-        if OF_MODULES.fullmatch(text) or (dot and not imported and OF_PATHS.fullmatch(last)):
+        of_path = OF_PATHS.fullmatch(last) or (last == "replace" and len(call.args) == 1)  # that of a text takes two
+        if OF_MODULES.fullmatch(text) or (dot and not imported and of_path):
             return self.of_pools or bool(IN_A_POOL.search(ast.unparse(call) if OF_MODULES.fullmatch(text) else text))
         if imported:
             return self.imported[first] + dot + rest in known

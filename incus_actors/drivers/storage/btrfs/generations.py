@@ -118,12 +118,8 @@ class BtrfsGenerations:
         self, pool: PoolSpec, parts: AsyncIterator[tuple[str, AsyncIterator[bytes]]]
     ) -> Mapping[str, str]:
         """See Generations. One program takes all of them, one stream after the other."""
-        root, directory, names, problem = (
-            self._storage.pool_path(pool),
-            await on_pool(self._directory, pool),
-            list[str](),
-            "",
-        )
+        directory = await on_pool(self._directory, pool)
+        root, names, problem = self._storage.pool_path(pool), list[str](), ""
 
         async def joined() -> AsyncGenerator[bytes, None]:
             async for name, chunks in parts:
@@ -158,11 +154,8 @@ class BtrfsGenerations:
 
     async def promote(self, pool: PoolSpec, name: str, volume: VolumeSpec, snapshots: Mapping[str, str]) -> None:
         """See Generations."""
-        storage, directory, path = (
-            self._storage,
-            await on_pool(self._directory, pool),
-            self._storage.volume_path(volume),
-        )
+        storage, directory = self._storage, await on_pool(self._directory, pool)
+        path = storage.volume_path(volume)
         if await on_pool(path.exists):
             raise DriverError(f'Volume "{volume.name}" already exists in storage pool "{pool.name}"')
         for snapshot, kept in snapshots.items():

@@ -123,6 +123,11 @@ def _changed(key: str, old: Config, new: Config) -> str:
     return "" if old.get(key) == new.get(key) else new.get(key, "")
 
 
+def limits_disks(project: Config) -> bool:
+    """Return whether the sizes of a project's volumes have a limit, in all pools or in one."""
+    return any(key == "limits.disk" or key.startswith(POOL_LIMIT) for key in _aggregates(project))
+
+
 def _aggregates(project: Config) -> list[str]:
     """Return the keys of what a project limits all together."""
     return [

@@ -48,10 +48,11 @@ from incus_actors.actors.storage.messages import (
 )
 from incus_actors.actors.storage.pool_watch import PoolWatch
 from incus_actors.actors.storage.refresh import refresh, undo_refresh
+from incus_actors.domain.project_limits import limits_disks
 from incus_actors.domain.project_rules import restricted
 from incus_actors.drivers.base import DriverError
 from incus_actors.drivers.images.base import ImageFiles
-from incus_actors.drivers.storage.base import StorageDriver
+from incus_actors.drivers.storage.base import FreesLater, StorageDriver
 from incus_actors.drivers.storage.path_trees import PathTrees
 from incus_actors.drivers.storage.pool_paths import PoolPaths
 from incus_actors.drivers.storage.pool_threads import on_pool
@@ -167,7 +168,7 @@ class StorageActor(Actor):
             case DeleteVolume(volume) if volume.kind == "image":  # who makes instances of it has its lock
                 return self._driver(volume.pool).delete_image(volume.pool, volume.name)
             case DeleteVolume(volume):
-                return self._alone(self._driver(volume.pool).delete_volume(volume), volume)
+                return self._alone(self._delete(volume), volume)
             case RenameVolume(volume, new):
                 return self._alone(self._driver(volume.pool).rename_volume(volume, new), volume, new)
             case ActivateVolume(volume):
@@ -236,6 +237,15 @@ class StorageActor(Actor):
         if message.image is not None and driver.caches_images:
             await self._remember_image(volume.pool, message.image)
         return path
+
+    async def _delete(self, volume: VolumeSpec) -> None:
+        """A tenant could keep a file open, and with it the space of a volume that counts no more: so its row stays until the space is free."""
+        driver, project = self._driver(volume.pool), projects.project(self._host.database(), volume.project)
+        counts = project is not None and restricted(project.config) and limits_disks(project.config)
+        if counts and volume.kind == "custom" and isinstance(driver, FreesLater):
+            await driver.delete_and_free(volume)
+        else:
+            await driver.delete_volume(volume)
 
     async def _take_in(self, message: ReceiveVolume) -> None:
         driver = self._driver(message.volume.pool)

@@ -214,3 +214,11 @@ class Recounts(Protocol):
 
     async def recount(self) -> None:
         """Make them hold again where they don't; called every few seconds. Says in the log what it can't do."""
+
+
+@runtime_checkable
+class FreesLater(Protocol):
+    """A StorageDriver that can delete a volume which is still in use; its space stays taken until that use ends."""
+
+    async def delete_and_free(self, volume: VolumeSpec) -> None:
+        """As `delete_volume`, and return when its space is being freed. Raises MemberError while it is not: to be called again."""

@@ -242,6 +242,27 @@ async def test_a_project_limits_its_volumes(machine):
     await make(machine)  # that of another project
 
 
+async def test_a_deleted_volume_counts_for_a_tenant_until_its_space_is_free(machine, monkeypatch):
+    await in_project(machine, **{"restricted": "true", "limits.disk": "30MiB"})
+    life, driver, held = machine.volumes.life, machine.host.storage["dir"], [True]
+
+    async def delete_and_free(volume) -> None:
+        await driver.delete_volume(volume)
+        if held:
+            raise MemberError("still taken")
+
+    monkeypatch.setattr(driver, "delete_and_free", delete_and_free, raising=False)
+    first, second = (VolumesPost(name=name, config={"size": "20MiB"}) for name in "ab")
+    await life.create("local", "p", first)
+    with pytest.raises(MemberError, match="still taken"):
+        await life.delete(VolumeAddress("local", "p", "custom", "a"))
+    with pytest.raises(MemberError, match="Reached maximum aggregate value"):
+        await life.create("local", "p", second)
+    held.clear()
+    await life.delete(VolumeAddress("local", "p", "custom", "a"))
+    await life.create("local", "p", second)
+
+
 async def test_a_restricted_project_has_neither_snapshots_nor_backups(machine):
     await in_project(machine, restricted="true")
     await machine.volumes.life.create("local", "p", VolumesPost(name="v1"))

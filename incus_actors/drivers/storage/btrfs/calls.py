@@ -26,7 +26,9 @@ _threads = ThreadPoolExecutor(32, "btrfs")  #: of its own: who waits for a disk 
 P = ParamSpec("P")
 R = TypeVar("R")
 
-_WRITES, _READS, _DIRECTION = (4, 2, 29) if os.uname().machine.startswith(("ppc", "mips")) else (1, 2, 30)
+_NEITHER, _WRITES, _READS, _DIRECTION = (
+    (1, 4, 2, 29) if os.uname().machine.startswith(("ppc", "mips")) else (0, 1, 2, 30)
+)
 _READ_ONLY: Final = 2  #: in requests for a snapshot
 _IS_READ_ONLY: Final = 1  #: in what is told of a subvolume
 _SEND_ARGUMENTS: Final = struct.Struct("=qQQQQI28s")
@@ -43,6 +45,8 @@ _FOUND: Final = struct.Struct("=QQQII")
 #: Where the file system counts, and what it writes there of each subvolume.
 _QUOTA_TREE, _STATUS, _COUNTED, _LIMITED = 8, 240, 242, 244
 _RESCANS, _INCONSISTENT = 2, 4  #: in the status
+_ROOT_TREE, _ROOT = 1, 132  #: where it writes down its subvolumes
+_DROPPED_TO: Final = 220  #: there: how far the removal of one has come
 _LEVELS: Final = 8  #: no tree has so many
 
 _libc = ctypes.CDLL(None, use_errno=True)
@@ -60,6 +64,7 @@ _ABOUT: Final = _number(_READS, 60, _INFO_BYTES)
 _SEARCH: Final = _number(_WRITES | _READS, 17, _SEARCH_ARGUMENTS.size)
 _LIMIT: Final = _number(_READS, 43, _LIMIT_ARGUMENTS.size)
 _RESCAN: Final = _number(_WRITES, 44, 64)
+_SYNC: Final = _number(_NEITHER, 8, 0)
 _FILE_SYSTEM: Final = _number(_READS, 31, 1024)
 
 
@@ -213,9 +218,26 @@ def count_all_drops(root: Path) -> None:
         setting.write_text(str(_LEVELS))
 
 
+def is_kept(root: Path, number: int, *, hurry: bool) -> bool:
+    """Return whether the kernel has not begun to free a subvolume that was destroyed. `hurry`: have it look now, not in half a minute.
+    Raises OSError."""
+    descriptor = os.open(root, os.O_RDONLY | os.O_DIRECTORY)
+    try:
+        if hurry:
+            _call(descriptor, _SYNC, b"", 1, root)
+        found = _item(descriptor, (_ROOT_TREE, number, number, 0, _NO_LIMIT), _ROOT, root)
+    finally:
+        os.close(descriptor)
+    return bool(found) and not struct.unpack_from("<Q", found, _DROPPED_TO)[0]
+
+
 def _quota(descriptor: int, kind: int, number: int, what: Path) -> bytes:
-    """Return what the file system has written down, b"" if there is nothing."""
-    key = _SEARCH_ARGUMENTS.pack(_QUOTA_TREE, 0, 0, number, number, 0, _NO_LIMIT, kind, kind, 1, 0, 0, 0, 0, 0, b"")
+    return _item(descriptor, (_QUOTA_TREE, 0, 0, number, number), kind, what)
+
+
+def _item(descriptor: int, where: tuple[int, int, int, int, int], kind: int, what: Path) -> bytes:
+    """Return what the file system has written down, b"" if there is nothing. `where`: a tree, and the ranges of objects and of offsets."""
+    key = _SEARCH_ARGUMENTS.pack(*where, 0, _NO_LIMIT, kind, kind, 1, 0, 0, 0, 0, 0, b"")
     try:
         found = _call(descriptor, _SEARCH, key, _SEARCH_ARGUMENTS.size, what)
     except FileNotFoundError:

@@ -21,6 +21,7 @@ from incus_actors.drivers.storage.base import RAW, TAR
 from incus_actors.drivers.storage.btrfs import calls as kernel
 from incus_actors.drivers.storage.btrfs import tools
 from incus_actors.drivers.storage.btrfs.calls import in_thread
+from incus_actors.drivers.storage.btrfs.freeing import Freeing
 from incus_actors.drivers.storage.btrfs.generations import BtrfsGenerations, sent
 from incus_actors.drivers.storage.btrfs.quotas import Quotas
 from incus_actors.drivers.storage.generations import DIRECTORY, Generations
@@ -57,6 +58,7 @@ class BtrfsStorage(PathStorage):
         self._generations = BtrfsGenerations(self)
         self.generations: Generations | None = self._generations
         self._quotas = Quotas()
+        self._freeing = Freeing()
 
     def availability(self) -> Availability:
         """Return whether the programs and the kernel's part are here."""
@@ -297,6 +299,11 @@ class BtrfsStorage(PathStorage):
         """Remove a subvolume with those inside it, or a directory with subvolumes in it."""
         await tools.drop(path)
         await self._quotas.dropped(path)
+
+    async def delete_and_free(self, volume: VolumeSpec) -> None:
+        """See FreesLater."""
+        delete = partial(self.delete_volume, volume)
+        await self._freeing.after(delete, self.pool_path(volume.pool), self.volume_path(volume))
 
     async def delete_snapshot(self, volume: VolumeSpec, snapshot: str) -> None:
         """Remove a snapshot, or leave it under its name: one that is still being sent can't go yet, and whoever tries again finds it by that.

@@ -17,7 +17,7 @@ from drivers_kit import mounts_naming, stream
 from incus_actors.drivers.base import DriverError
 from incus_actors.drivers.commands import CommandError
 from incus_actors.drivers.storage.btrfs import calls as kernel
-from incus_actors.drivers.storage.btrfs import tools
+from incus_actors.drivers.storage.btrfs import freeing, tools
 from incus_actors.drivers.storage.btrfs.driver import BTRFS
 from incus_actors.drivers.storage.dir import DirStorage
 from incus_actors.drivers.storage.specs import PoolSpec, VolumeSpec
@@ -420,8 +420,11 @@ async def test_a_stream_that_ends_early_leaves_nothing(driver, pool):
 
     for form in ("btrfs", "tar"):
         with pytest.raises(MemberError, match="connection ended"):
-            async with driver.receiver(target, form) as receiver:
-                await receiver.receive("", cut(driver.send(source, "", form)))
+            async with (
+                driver.receiver(target, form) as receiver,
+                contextlib.aclosing(driver.send(source, "", form)) as sent,
+            ):
+                await receiver.receive("", cut(sent))
         with pytest.raises((CommandError, DriverError)):
             async with driver.receiver(target, form) as receiver:
                 await receiver.receive("", stream(b"nonsense" * 100))
@@ -455,3 +458,17 @@ async def test_two_hundred_cycles_leak_nothing(driver, pool, tmp_path):
     await driver.reconcile(pool)
     groups = run("btrfs", "qgroup", "show", driver.pool_path(pool))
     assert [line.split()[0] for line in groups.splitlines() if line.startswith("0/")] == ["0/5"]
+
+
+async def test_the_space_of_a_deleted_volume_is_not_called_free_while_a_file_of_it_is_open(driver, pool, monkeypatch):
+    volume = custom(pool, "held", size="16MiB")
+    path = await driver.create_volume(volume)
+    with (path / "file").open("wb") as file, monkeypatch.context() as patch:
+        patch.setattr(freeing, "FREED_S", 0.3)
+        file.write(os.urandom(1 << 20))
+        (path / "file").unlink()
+        for _ in range(2):  # the second time there is no path any more
+            with pytest.raises(MemberError, match="its space is still taken"):
+                await driver.delete_and_free(volume)
+    await driver.delete_and_free(volume)
+    assert run("btrfs", "subvolume", "list", "-d", driver.pool_path(pool)) == ""

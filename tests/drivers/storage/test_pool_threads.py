@@ -109,8 +109,8 @@ def test_no_coroutine_touches_a_pool_itself():
 
 
 def test_the_search_finds_what_is_behind_other_functions():
-    driver = Module("drivers/storage/new.py", "class A:\n def has(self): return _is()\ndef _is(): return path.exists()")
-    actor = Module("actors/new.py", "async def f():\n a.has()\n s.rootfs.stat()\n log.stat()\n await on_pool(a.has)")
+    driver = Module("drivers/storage/new", "class A:\n def has(self): return _is()\ndef _is(): return path.exists()")
+    actor = Module("actors/new", "async def f():\n a.has()\n s.rootfs.stat()\n log.stat()\n await on_pool(a.has)")
     assert [ast.unparse(call) for _, call in on_the_loop([actor, driver])] == ["a.has()", "s.rootfs.stat()"]
 
 

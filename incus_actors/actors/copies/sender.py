@@ -37,15 +37,14 @@ from incus_actors.tasks import SETTLE_S, spawn
 _log = logging.getLogger(__name__)
 
 LOOK_S: Final = 1.0  #: at least so often somebody is due, and is sent what the last time has not come
+AHEAD: Final = 0.8  #: of the aim, while something writes: some rounds take longer than usual
 EARLY_MS: Final = 500  #: who is due within this time is looked at together with the others
 ASK_S: Final = 5.0
 WORK_S: Final = 24 * 3600.0
 STILL_S: Final = 30.0  #: a member that takes nothing for so long has failed
 HEAVY_BYTES: Final = 64 << 20  #: who has sent more goes alone the next time, so that nobody waits for it
 HEAVY_MOST: Final = 2  #: of these at a time, for each member
-SILENT_MS: Final = (
-    120_000  #: who has said nothing for so long, maybe as his instance holds a directory, is none of them
-)
+SILENT_MS: Final = 120_000  #: who has said nothing for so long is none of them
 TAKEN: Final = "it has another volume with the name of one that is attached"
 GONE_MS: Final = 2000  #: until a member that can't be reached is tried again
 
@@ -173,6 +172,7 @@ class CopySender:
                     continue
                 self.busy.set()
                 aim_s = min([LOOK_S, *(kept.aim_ms / 1000 for kept in self._kept.values())])
+                aim_s *= AHEAD if any(kept.chain.busy for kept in self._kept.values()) else 1
                 pause_s = max(aim_s - self._took_s, 2 * self._took_s) - (time.monotonic() - begin)
                 await asyncio.sleep(max(pause_s, 0.05))
         finally:

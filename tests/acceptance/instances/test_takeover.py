@@ -33,7 +33,8 @@ def lan(cluster: LabCluster) -> Iterator[None]:
     namespaces = [network.namespace(number + 1) for number in range(len(cluster.members))]
     for inside in namespaces:
         ip(f"link add {inside}l master {network.bridge} up type veth peer name uplink netns {inside}")
-        ip(f"-n {inside} link add lan up type bridge")
+        # Without ARP: else it answers for the member's address, which is unreachable for a while when the bridge has gone.
+        ip(f"-n {inside} link add lan up arp off type bridge")
         ip(f"-n {inside} link set uplink master lan up")
     ip(f"-n {namespaces[0]} link add mine type bridge")
     yield

@@ -119,22 +119,25 @@ def imports(count: int) -> None:
 
 @contextlib.contextmanager
 def apart(lab: LabCluster) -> Iterator[None]:
-    """Keep the other members from the processor of the first one and the script, as on servers of their own: their threads of consensus go
-    before everything else, and apply each change at the same moment."""
-    cores = os.sched_getaffinity(0)
-    first, *others = (each.process.pid for each in lab.members if each.process is not None)
-
-    def keep(pids: Sequence[int], to: set[int]) -> None:
-        for thread in (thread for pid in pids for thread in Path(f"/proc/{pid}/task").iterdir()):
-            with contextlib.suppress(ProcessLookupError):  # it has ended
-                os.sched_setaffinity(int(thread.name), to)
-
-    keep(others, {max(cores)})
-    keep((first, os.getpid()), cores - {max(cores)} or cores)
-    try:
+    """Let the other members run only when the first one and the script leave a processor idle, as if they had servers of their own: else their
+    threads of consensus go before everything, and apply each change at the same moment."""
+    with contextlib.ExitStack() as afterwards:
+        for pid in (each.process.pid for each in lab.members[1:] if each.process is not None):
+            session = Path(f"/proc/{pid}/autogroup")  # the kernel shares processors among sessions first
+            if session.exists():
+                session.write_text("19")
+                afterwards.callback(session.write_text, "0")
+            for thread in Path(f"/proc/{pid}/task").iterdir():
+                number = int(thread.name)
+                afterwards.callback(schedule, number, os.sched_getscheduler(number), os.sched_getparam(number))
+                schedule(number, os.SCHED_IDLE, os.sched_param(0))
         yield
-    finally:
-        keep((first, os.getpid(), *others), cores)
+
+
+def schedule(thread: int, policy: int, parameter: os.sched_param) -> None:
+    """Say how the kernel is to run a thread."""
+    with contextlib.suppress(ProcessLookupError):  # it has ended
+        os.sched_setscheduler(thread, policy, parameter)
 
 
 async def seen(c: Cluster, applied: Path, count: int, what: str) -> None:
@@ -344,7 +347,7 @@ async def measure(lab: LabCluster, arguments: argparse.Namespace) -> None:
             applied = Path(one.environment[APPLIED])
             await seen(c, applied, arguments.count, "a change seen, after it was applied there")
             with apart(lab):
-                await seen(c, applied, arguments.count, "… with the other two members on a processor of their own")
+                await seen(c, applied, arguments.count, "… with the other two members giving way")
         if "exec" in arguments.only:
             for where in (0, 1):
                 await commands(c, lab, where, min(arguments.count, 100))

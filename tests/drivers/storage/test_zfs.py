@@ -27,6 +27,7 @@ from incus_actors.drivers.storage.specs import PoolSpec, VolumeSpec
 from incus_actors.drivers.storage.zfs import pools, tools
 from incus_actors.drivers.storage.zfs.driver import ZfsStorage
 from incus_actors.errors import BadRequestError, MemberError
+from incus_actors.tasks import spawn
 
 pytestmark = [pytest.mark.real, pytest.mark.may_skip]
 
@@ -479,6 +480,28 @@ async def test_datasets_are_mounted_one_at_a_time(driver, pool, monkeypatch):
         monkeypatch.setattr(module, "run", watched)
     await asyncio.gather(*(look() for _ in range(6)))
     assert set(seen) == {1}
+
+
+async def test_no_snapshot_is_made_in_the_middle_of_a_restore(driver, pool, monkeypatch):
+    """zfs-fuse then goes back to that one and says that all went well: 6 of 60 restores beside copies did nothing."""
+    volume, ran, others = custom(pool, "v"), [], []
+    file = await driver.create_volume(volume) / "f"
+    await driver.create_snapshot(volume, "s")
+    file.touch()
+
+    async def watched(*argv: str, **options: Any) -> str:
+        if argv[1] == "rollback" and not others:
+            others.append(spawn(driver.generations.capture(pool, [Subject(volume, "", "7-ab@1.1-x")]), name="copy"))
+            await asyncio.wait(others, timeout=0.5)
+        answer = await commands.run(*argv, **options)
+        ran.append(argv[1])
+        return answer
+
+    monkeypatch.setattr(tools, "run", watched)
+    await driver.restore_snapshot(volume, "s")
+    assert (await others[0]).made
+    assert [word for word in ran if word in ("rollback", "snapshot")] == ["rollback", "snapshot"]
+    assert not file.exists()
 
 
 async def test_a_volume_is_not_renamed_under_its_reader(driver, pool):

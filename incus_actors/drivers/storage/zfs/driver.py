@@ -102,7 +102,7 @@ class ZfsStorage(ZfsPools):
                 async with self._working(pool) as (work, path):
                     await self._make(work, path)
                     await unpack(image, path, progress)
-                    await run("zfs", "snapshot", f"{work}@{_CLONED}")
+                    await tools.snapshot(f"{work}@{_CLONED}")
                     await self.unmount(work)
                     await on_pool(self._remove_mountpoint, path)  # another mount namespace may keep it busy until then
                     await tools.when_free("zfs", "rename", work, dataset)
@@ -191,7 +191,7 @@ class ZfsStorage(ZfsPools):
         """Keep the volume as it is now. Raises DriverError if the name is taken."""
         self._check_snapshot(snapshot)
         try:
-            await run("zfs", "snapshot", f"{self.dataset(volume)}@{_SNAPSHOT}{snapshot}")
+            await tools.snapshot(f"{self.dataset(volume)}@{_SNAPSHOT}{snapshot}")
         except CommandError as error:
             if "already exists" in error.stderr:
                 raise DriverError(f'Snapshot "{snapshot}" already exists') from error
@@ -215,20 +215,24 @@ class ZfsStorage(ZfsPools):
 
     async def restore_snapshot(self, volume: VolumeSpec, snapshot: str) -> None:
         """Roll back, at once. Raises DriverError when later snapshots would be lost by that."""
+        async with tools.no_snapshots(self.dataset(volume)):
+            await self._roll_back(volume, snapshot)
+        await self._hold(volume, strict=False)
+
+    async def _roll_back(self, volume: VolumeSpec, snapshot: str) -> None:
         dataset, wanted = self.dataset(volume), f"{_SNAPSHOT}{snapshot}"
         names = await tools.snapshots_of(dataset)  # in the order of their making
         if wanted not in names:
             raise DriverError(f'Snapshot "{snapshot}" of volume {volume.label} is missing')
         if any(not name.startswith(COPY) for name in names[names.index(wanted) + 1 :]):
             raise DriverError(f'Snapshot "{snapshot}" cannot be restored due to subsequent snapshot(s)')
-        for last in (False, False, True):  # it takes the generations along, of which some come and go every second
+        for last in (False, False, True):  # it takes the generations along, of which some may be going just now
             try:
                 await tools.when_free("zfs", "rollback", "-r", f"{dataset}@{wanted}")
                 break
             except CommandError:
                 if last:
                     raise
-        await self._hold(volume, strict=False)
 
     async def _hold(self, volume: VolumeSpec, *, strict: bool) -> None:
         """Give a volume that was made of something else its size. `strict`: raise MemberError if a disk has more."""
@@ -262,7 +266,7 @@ class ZfsStorage(ZfsPools):
                 yield f"{dataset}@{_SNAPSHOT}{snapshot}"
                 return
             name = f"{dataset}@sending-{uuid.uuid4().hex}"
-            await run("zfs", "snapshot", name)
+            await tools.snapshot(name)
             afterwards.push_async_callback(run, "zfs", "destroy", name)
             yield name
 
@@ -384,7 +388,7 @@ class ZfsReceiver:
         else:
             await take_tree(self._volume, self._path, self._form, snapshot, chunks)
         if snapshot:
-            await run("zfs", "snapshot", f"{self._dataset}@{_SNAPSHOT}{snapshot}")
+            await tools.snapshot(f"{self._dataset}@{_SNAPSHOT}{snapshot}")
 
     async def keep(self) -> None:
         """Make it visible. Raises DriverError."""

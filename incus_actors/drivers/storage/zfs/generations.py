@@ -221,7 +221,7 @@ class ZfsGenerations:
         """OpenZFS makes all that one command names at the same moment."""
         names = [look.next for look in looks]
         for together in ([name] for name in names) if self._storage.info.version == "fuse" else [names]:
-            await run("zfs", "snapshot", *together)
+            await tools.snapshot(*together)
 
     async def _discard(self, looks: Sequence[_Look]) -> None:
         for look in reversed(looks):
@@ -335,7 +335,7 @@ class ZfsGenerations:
         if name not in places and list(places)[-1:] != [began]:
             return True
         now = f"{dataset}@comparing-{uuid.uuid4().hex}"
-        await run("zfs", "snapshot", now)
+        await tools.snapshot(now)
         try:
             return not await self._is_same(places[name if name in places else began], now)
         finally:

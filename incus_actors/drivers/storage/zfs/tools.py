@@ -6,11 +6,13 @@ Owns the parsers and the patience with a busy dataset. Called by driver.py. Only
 from __future__ import annotations
 
 import asyncio
+import contextlib
 import fcntl
 import os
 import re
 import subprocess
 from pathlib import Path
+from weakref import WeakValueDictionary
 
 from incus_actors.drivers import commands
 from incus_actors.drivers.base import DriverError
@@ -24,6 +26,7 @@ BUSY_TRIES = 20
 BUSY_S = 0.1
 TURN_S = 0.01
 _MOUNTING = Path("/run/incus-actors/zfs-mounting.lock")
+_NO_SNAPSHOTS: WeakValueDictionary[str, asyncio.Lock] = WeakValueDictionary()
 
 
 def problem() -> str:
@@ -101,6 +104,20 @@ async def when_free(*argv: str) -> None:
         else:
             return
     await run(*argv)
+
+
+def no_snapshots(dataset: str) -> asyncio.Lock:
+    """Return the lock that keeps `snapshot` from a dataset. A rollback needs it: zfs-fuse removes the later snapshots, then goes back to
+    whichever is the newest by then, and says that all went well."""
+    return _NO_SNAPSHOTS.setdefault(dataset, asyncio.Lock())
+
+
+async def snapshot(*names: str) -> None:
+    """Make snapshots of several datasets, with one command. Raises DriverError."""
+    async with contextlib.AsyncExitStack() as held:
+        for dataset in sorted({name.partition("@")[0] for name in names}):
+            await held.enter_async_context(no_snapshots(dataset))
+        await run("zfs", "snapshot", *names)
 
 
 async def below(dataset: str) -> list[str]:

@@ -54,6 +54,7 @@ class Zfs:
         (directory / "replicas").mkdir()
         self.directory, self.there, self.destroyed = directory, there, list[str]()
         monkeypatch.setattr(generations, "run", self.run)
+        monkeypatch.setattr(generations.tools, "run", self.run)
         monkeypatch.setattr(generations.tools, "exists", self.exists)
         monkeypatch.setattr(generations.commands, "feed", self.feed)
 

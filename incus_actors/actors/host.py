@@ -93,8 +93,11 @@ class Guests(Protocol):
 class LeaseGate(Protocol):
     """What every start of an instance passes (actors/instances/leases.py)."""
 
-    async def admit(self, record: InstanceRecord) -> None:
+    async def admit(self, record: InstanceRecord, spec: InstanceSpec) -> None:
         """Return when it may be started. Raises UnavailableError, DriverError."""
+
+    async def expect(self, instance_id: int, spec: InstanceSpec) -> None:
+        """Before devices are plugged in: have the nics of `spec` cut off, too, when its lease ends. Raises DriverError."""
 
     async def ended(self, instance_id: int) -> None:
         """Nothing of it runs here any more."""
@@ -109,8 +112,11 @@ class LeaseGate(Protocol):
 class NoLeases:
     """Nothing is ever taken over: tests, and the time before the daemon is built."""
 
-    async def admit(self, record: InstanceRecord) -> None:
+    async def admit(self, record: InstanceRecord, spec: InstanceSpec) -> None:
         """Anything may start."""
+
+    async def expect(self, instance_id: int, spec: InstanceSpec) -> None:
+        """Nothing is cut off."""
 
     async def ended(self, instance_id: int) -> None:
         """Do nothing."""

@@ -32,6 +32,7 @@ from incus_actors.actors.storage.plans import VolumePlans
 from incus_actors.consensus.core.types import RaftRole
 from incus_actors.domain.leases.concerns import Concern
 from incus_actors.drivers.base import DriverError, InstanceSpec
+from incus_actors.drivers.guard import GuardedNic
 from incus_actors.drivers.storage.dir import DirStorage
 from incus_actors.drivers.storage.generations import DIRECTORY, PART, Captured, Subject, part_of
 from incus_actors.drivers.storage.specs import PoolSpec, VolumeSpec
@@ -71,6 +72,9 @@ class Files:
         shutil.rmtree(self.file(disk_name).parent)
 
     def nics(self, spec: InstanceSpec) -> tuple[()]:
+        return ()
+
+    def nics_wanted(self, spec: InstanceSpec) -> tuple[GuardedNic, ...]:
         return ()
 
     def says(self, disk_name: str) -> str:

@@ -56,13 +56,18 @@ class Groups(Protocol):
     def nics(self, spec: InstanceSpec) -> tuple[GuardedNic, ...]:
         """Return the nics that it has now."""
 
+    def nics_wanted(self, spec: InstanceSpec) -> tuple[GuardedNic, ...]:
+        """Return those that it is about to have."""
+
 
 class _Known(Struct):
-    """An instance with a group here. `file`: by which it is frozen; `spec`: by which its nics are found; `free`: the guard lets it run for ever."""
+    """An instance with a group here. `file`: by which it is frozen; `spec`: by which its nics are found; `wanted`: those that it has or is
+    about to have; `free`: the guard lets it run for ever."""
 
     disk_name: str
     file: Path
     spec: InstanceSpec
+    wanted: tuple[GuardedNic, ...] = ()
     free: bool = False
 
 
@@ -88,19 +93,30 @@ class GuardedInstances:
         """Whether it has one, known or left by a daemon before us."""
         return self._groups.has(disk_name(record.project, record.name))
 
-    async def take(self, record: InstanceRecord, line: Line) -> dict[int, str]:
+    async def take(self, record: InstanceRecord, spec: InstanceSpec, line: Line) -> dict[int, str]:
         """Have a group for an instance that is about to start; return why the guard doesn't know its line, by instance."""
-        on_disk = disk_name(record.project, record.name)
+        on_disk, wanted = disk_name(record.project, record.name), self._groups.nics_wanted(spec)
         self._groups.make(on_disk)
-        self._known[record.id] = _Known(on_disk, self._groups.file(on_disk), self._host.status_spec(record))
+        self._known[record.id] = _Known(on_disk, self._groups.file(on_disk), spec, wanted)
         return await self.tell({record.id: line})
+
+    def expect(self, instance_id: int, spec: InstanceSpec) -> bool:
+        """Note the nics that one is about to have; return whether the guard must be told. Raises DriverError."""
+        known = self._known.get(instance_id)
+        if known is None:
+            return False
+        before, known.wanted = known.wanted, self._groups.nics_wanted(spec)
+        return before != known.wanted
+
+    def _nics(self, known: _Known) -> tuple[GuardedNic, ...]:
+        return tuple(dict.fromkeys((*self._groups.nics(known.spec), *known.wanted)))
 
     async def tell(self, lines: Mapping[int, Line]) -> dict[int, str]:
         """Have the guard know lines; return why it doesn't, by instance. One that doesn't answer freezes nothing: that is done here then, of
         all instances, and none of them has a line that anybody could rely on."""
         told = {i: known for i, known in self._known.items() if i in lines}  # any of them may end meanwhile
         files = {known.file: i for i, known in told.items()}
-        held = [Held(file, lines[i], self._groups.nics(told[i].spec)) for file, i in files.items()]
+        held = [Held(file, lines[i], self._nics(told[i])) for file, i in files.items()]
         for i, known in told.items():
             known.free = known.free and lines[i] is None
         try:

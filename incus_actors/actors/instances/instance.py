@@ -231,7 +231,7 @@ class InstanceActor(Actor):
         await self._updates.settle_disk(record)
         spec = self._host.spec(nics.before_start(self._host, record))
         self._host.driver.validate(spec)
-        await self._host.leases.admit(record)
+        await self._host.leases.admit(record, spec)
         await self._host.guests.opened(record)
         try:
             state = await self._host.driver.start(spec)

@@ -35,7 +35,7 @@ from incus_actors.domain.leases.holder import (
 from incus_actors.domain.leases.leases import ASKS, AUTO, MODE
 from incus_actors.domain.leases.settings import Settings, heals, settings
 from incus_actors.domain.members import MemberState
-from incus_actors.drivers.base import DriverError, RunStatus
+from incus_actors.drivers.base import DriverError, InstanceSpec, RunStatus
 from incus_actors.errors import ApiError, OutcomeUnknownError, UnavailableError
 from incus_actors.state.queries import cluster, config, leases
 from incus_actors.state.queries import instances as queries
@@ -94,7 +94,7 @@ class LeaseKeeper:
     def _is_wanted(self, record: InstanceRecord, server: Mapping[str, str]) -> bool:
         return mode(record, server, self._copies.shared) == AUTO
 
-    async def admit(self, record: InstanceRecord) -> None:
+    async def admit(self, record: InstanceRecord, spec: InstanceSpec) -> None:
         """Return when an instance may be started: at once if nobody could take it over, else when the guard has its line.
 
         Raises UnavailableError when this member has no contact, DriverError.
@@ -107,11 +107,11 @@ class LeaseKeeper:
         until = asyncio.get_running_loop().time() + START_S
         while True:
             late = asyncio.get_running_loop().time() > until
-            if await self._admitted(record, wanted=wanted, late=late):
+            if await self._admitted(record, spec, wanted=wanted, late=late):
                 return
             await asyncio.sleep(LOOK_S)
 
-    async def _admitted(self, record: InstanceRecord, *, wanted: bool, late: bool) -> bool:
+    async def _admitted(self, record: InstanceRecord, spec: InstanceSpec, *, wanted: bool, late: bool) -> bool:
         """Return whether it may start now. Raises as `admit`, for want of contact only when it is `late`."""
         holder = self._holder
         self._soon()
@@ -127,20 +127,32 @@ class LeaseKeeper:
                 if error.given or late:
                     raise UnavailableError(str(error)) from None
                 return False
-            await self._prepare(holder, record, line, wanted=wanted)
+            await self._prepare(holder, record, spec, line, wanted=wanted)
             return True
 
-    async def _prepare(self, holder: Holder, record: InstanceRecord, line: Line, *, wanted: bool) -> None:
+    async def _prepare(
+        self, holder: Holder, record: InstanceRecord, spec: InstanceSpec, line: Line, *, wanted: bool
+    ) -> None:
         """Have a group that the guard knows, or none if nobody could take the instance over."""
         assert self._guarded is not None
         if line is None and not wanted and not self._guarded.has_group(record):
             holder.ended(record.id)
             return
-        problems = await self._guarded.take(record, line)
+        problems = await self._guarded.take(record, spec, line)
         holder.doubt(problems)
         if record.id in problems:
             holder.ended(record.id)
             raise DriverError(f"The instance can't be guarded: {problems[record.id]}")
+
+    async def expect(self, instance_id: int, spec: InstanceSpec) -> None:
+        """See LeaseGate."""
+        holder, guarded = self._holder, self._guarded
+        if holder is None or guarded is None or not guarded.expect(instance_id, spec):
+            return
+        async with self._telling:
+            line = holder.lines.get(instance_id, UNKNOWN)
+            if line is not UNKNOWN:  # else it is told with its next line
+                holder.doubt(await guarded.tell({instance_id: line}))
 
     async def ended(self, instance_id: int) -> None:
         """Nothing of an instance runs here any more. What can't be removed now is when it starts again."""

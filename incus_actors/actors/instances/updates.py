@@ -110,6 +110,7 @@ class Updates:
         await nics.networks_ready(self._host, self._system(), record)
         spec = self._host.spec(record)
         await self._host.driver.apply_limits(spec)
+        await self._host.leases.expect(record.id, spec)
         await self._host.driver.update_devices(spec)
 
     async def _follow_or_back(self, before: InstanceRecord, after: InstanceRecord) -> None:

@@ -11,6 +11,7 @@ import contextlib
 import os
 import signal
 import time
+from collections.abc import Iterable
 from pathlib import Path
 from typing import TYPE_CHECKING, Final
 
@@ -19,7 +20,7 @@ from incus_actors.drivers.base import DriverError, InstanceSpec
 from incus_actors.drivers.guard import GuardedNic
 from incus_actors.drivers.lxc.config import PAIRED, lease_group
 from incus_actors.drivers.lxc.guard_process import table
-from incus_actors.drivers.lxc.nics import noted
+from incus_actors.drivers.lxc.nics import Nic, nics_of, noted
 from incus_actors.model.network_values import interface_name
 
 if TYPE_CHECKING:
@@ -126,13 +127,21 @@ class LeaseGroups:
 
     def nics(self, spec: InstanceSpec) -> tuple[GuardedNic, ...]:
         """Return the nics that were made for an instance, also after its start or by a daemon before us: `spec` only says which it is."""
-        found = []
-        for nic in noted(spec).values():
-            if nic["nictype"] in PAIRED:
-                found.append(GuardedNic(nic["host_name"]))
-            elif nic["nictype"] == "macvlan" and "hwaddr" in nic and _is_interface(nic["parent"]):
-                found.append(GuardedNic(nic["parent"], nic["hwaddr"]))
-        return tuple(found)
+        return _guarded(noted(spec).values())
+
+    def nics_wanted(self, spec: InstanceSpec) -> tuple[GuardedNic, ...]:
+        """Return the nics that an instance has once it is as `spec` says. Raises DriverError for one that can't be made."""
+        return _guarded(nics_of(spec).values())
+
+
+def _guarded(nics: Iterable[Nic]) -> tuple[GuardedNic, ...]:
+    found = []
+    for nic in nics:
+        if nic["nictype"] in PAIRED:
+            found.append(GuardedNic(nic["host_name"]))
+        elif nic["nictype"] == "macvlan" and "hwaddr" in nic and _is_interface(nic["parent"]):
+            found.append(GuardedNic(nic["parent"], nic["hwaddr"]))
+    return tuple(found)
 
 
 def _is_interface(name: str) -> bool:

@@ -45,8 +45,8 @@ def without_quorum() -> Any:
 async def running(groups: Files) -> GuardedInstances:
     """Return two that run: one for the next minute, one for ever."""
     instances = GuardedInstances(without_quorum(), groups)
-    assert await instances.take(BOUND, moment().plus(60_000)) == {}
-    assert await instances.take(FREE, None) == {}
+    assert await instances.take(BOUND, BOUND, moment().plus(60_000)) == {}
+    assert await instances.take(FREE, FREE, None) == {}
     assert (groups.says("c1"), groups.says("c2")) == ("THAWED", "THAWED")
     return instances
 
@@ -85,6 +85,25 @@ async def test_a_daemon_that_finds_no_guard_freezes_before_it_knows_anything(
     await until(lambda: groups.says("c1") == "FROZEN")
     assert groups.says("c2") == "THAWED"
     keeper.cancel()
+
+
+async def test_the_guard_knows_a_nic_before_it_is_made(groups: Files, monkeypatch: pytest.MonkeyPatch) -> None:
+    """If the daemon died before the next line, the instance would be frozen but keep its address on the network."""
+    told, line = [], moment().plus(60_000)
+
+    async def hold(_guard: object, held: list[guard.Held]) -> dict[str, str]:
+        told.extend((one.line, [nic.interface for nic in one.nics]) for one in held)
+        return {}
+
+    monkeypatch.setattr(guard.Guard, "hold", hold)
+    monkeypatch.setattr(groups, "nics_wanted", lambda names: tuple(map(guard.GuardedNic, names)))
+    keeper, holder = LeaseKeeper(without_quorum(), None, groups, None), Holder(1, lambda: "token")  # type: ignore[arg-type]
+    keeper._holder, holder.lines[BOUND.id] = holder, line
+    await keeper._prepare(holder, BOUND, ["veth0"], line, wanted=True)
+    for _ in range(2):
+        await keeper.expect(BOUND.id, ["veth0", "veth1"])
+    await keeper.expect(FREE.id, ["veth2"])
+    assert told == [(line, ["veth0"]), (line, ["veth0", "veth1"])]
 
 
 async def test_what_can_t_be_asked_is_not_tried_without_a_pause(groups: Files) -> None:

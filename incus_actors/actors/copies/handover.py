@@ -81,7 +81,7 @@ class Handover:
             age_ms, problem = next((row[2:] for row in self._sender.report() if row[:2] == wanted), (-1, UNPLACED))
             if age_ms != -1 and member in leases.followers(self._host.database(), record.id):
                 return
-            if not problem and age_ms == -1:
+            if not problem and age_ms == -1:  # it is on its way; the sender has a problem when that stands still
                 fine_s = time.monotonic()
             elif time.monotonic() - fine_s > PATIENCE_S:
                 raise MemberError(

@@ -24,7 +24,7 @@ IMAGE = "tiny"
 
 
 class Row(Struct, frozen=True):
-    """One line of the report. `budget` is our goal in the same unit."""
+    """One line of the report. `budget` is our goal for the median in the same unit, `budget_p99` for the 99th percentile."""
 
     what: str
     product: str
@@ -33,11 +33,14 @@ class Row(Struct, frozen=True):
     p50: float
     p99: float
     budget: float | None
+    budget_p99: float | None = None
 
 
-def sample(what: str, product: str, unit: str, values: list[float], budget: float | None = None) -> Row:
+def sample(
+    what: str, product: str, unit: str, values: list[float], budget: float | None = None, *, p99: float | None = None
+) -> Row:
     """Make a row of measured values."""
-    return Row(what, product, unit, len(values), quantile(values, 0.5), quantile(values, 0.99), budget)
+    return Row(what, product, unit, len(values), quantile(values, 0.5), quantile(values, 0.99), budget, p99)
 
 
 def timed_ms(count: int, action: Callable[[int], object]) -> list[float]:

@@ -64,9 +64,9 @@ class MovesBench:
             cluster.destroy()
         return self.rows
 
-    def add(self, what: str, values: list[float], budget: float | None = None) -> None:
+    def add(self, what: str, values: list[float], budget: float | None = None, *, p99: float | None = None) -> None:
         """Keep and say one row of seconds."""
-        self.rows.append(sample(what, self.product, "s", values, budget))
+        self.rows.append(sample(what, self.product, "s", values, budget, p99=p99))
         row = self.rows[-1]
         self.say(f"{self.product:13} {what}: p50 {row.p50:.2f} s, p99 {row.p99:.2f} s (n={row.samples})")
 
@@ -116,6 +116,6 @@ class MovesBench:
                 time.sleep(0.5)
                 down[verb] += [self._down_s(one, name, began) for name in names]
         self.add(f"evacuation of {EVACUATED} running containers", took["evacuate"], 3.0)
-        self.add("… each stands still for", down["evacuate"], 0.5)
+        self.add("… each stands still for", down["evacuate"], p99=0.5)
         self.add("they are brought back", took["restore"])
         self.add("… and stand still for", down["restore"], 0.5)

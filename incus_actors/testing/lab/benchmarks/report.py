@@ -163,6 +163,15 @@ def _plot_one(axis: Any, rounds: Sequence[Round], how: str) -> None:
     axis.set_title(f"{HOW_TEXT[how]}   (green and red: incus_actors, {label}; grey: Incus 6.0.4)", fontsize=8)
 
 
+def _goal(row: Row) -> str:
+    """Return the goals of a row, and whether it meets all of them."""
+    goals = [("{:g}", row.budget, row.p50), ("({:g})", row.budget_p99, row.p99)]
+    judged = [(form.format(goal), measured <= goal) for form, goal, measured in goals if goal is not None]
+    if not judged:
+        return ""
+    return " ".join([*(text for text, _ in judged), "✔" if all(met for _, met in judged) else "✘"])
+
+
 def show_rows(rows: Sequence[Row], *, not_measured: str = "") -> None:
     """Print our rows beside real Incus', with the ratio and the goal."""
     table = Table(title="p50 (p99)", title_justify="left")
@@ -172,11 +181,10 @@ def show_rows(rows: Sequence[Row], *, not_measured: str = "") -> None:
     real = {row.what: row for row in rows if row.product != "incus_actors"}
     for row in (r for r in rows if r.product == "incus_actors"):
         other = real.get(row.what)
-        met = "" if row.budget is None else f"{row.budget:g} {'✔' if row.p50 <= row.budget else '✘'}"
         table.add_row(
             f"{row.what} [{row.unit}]" if row.unit else row.what,
             f"{row.p50:.2f} ({row.p99:.2f})",
-            met,
+            _goal(row),
             "–" if other is None else f"{other.p50:.2f} ({other.p99:.2f})",
             "–" if other is None or not row.p50 else f"{other.p50 / row.p50:.1f} ×",
         )

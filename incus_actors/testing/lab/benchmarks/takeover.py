@@ -10,6 +10,7 @@ import contextlib
 import time
 from collections.abc import Callable
 from functools import partial
+from typing import Any
 
 from incus_actors.testing.lab.benchmarks.everyday import IMAGE, Row, client, sample, tiny_image
 from incus_actors.testing.lab.benchmarks.idle_copies import INSTANCES, idle_cost
@@ -22,12 +23,16 @@ PREFIX = "hab"
 
 
 class TakeoverBench:
-    """`runs` times somebody dies who has some of `instances`."""
+    """`runs` times somebody dies who has some of `instances`, or with `together` all of them. The first `writing` of them write all the time."""
 
-    def __init__(self, *, runs: int, instances: int, driver: str, say: Callable[[str], None]) -> None:
+    def __init__(
+        self, *, runs: int, instances: int, writing: int, together: bool, driver: str, say: Callable[[str], None]
+    ) -> None:
         self.runs = runs
         self.driver = driver
         self.names = [f"c{number}" for number in range(1, instances + 1)]
+        self.writers = self.names[:writing]
+        self.together = together
         self.say = say
         self.away_s: list[float] = []
         self.lost_s: list[float] = []
@@ -46,12 +51,14 @@ class TakeoverBench:
             )
             self._count(cluster)
             for number in range(self.runs):
+                if self.together:
+                    self._gather(cluster, cluster.members[number % len(cluster.members)])
                 self._round(cluster, number)
             return [
-                sample("server dead -> its instance counts elsewhere", PRODUCT, "s", self.away_s, 5.0),
-                sample("counted and lost", PRODUCT, "s", self.lost_s, 1.0),
+                sample("server dead -> its instance counts elsewhere", PRODUCT, "s", self.away_s, 4.0, p99=5.0),
+                sample("counted and lost", PRODUCT, "s", self.lost_s, p99=1.0),
                 sample(f"protection of {INSTANCES} idle instances", PRODUCT, "% of a core", [idle], 3.0),
-                sample("lost beyond what `ha status` had said", PRODUCT, "s", self.understated_s, 0.0),
+                sample("lost beyond what `ha status` had said", PRODUCT, "s", self.understated_s, p99=0.0),
             ]
         finally:
             with contextlib.ExitStack() as end:
@@ -73,12 +80,23 @@ class TakeoverBench:
         one = cluster.members[0]
         assert cluster.directory is not None
         script = cluster.directory / "rc"
-        script.write_text(RC)
         for number, name in enumerate(self.names):
+            script.write_text(RC if name in self.writers else RC.replace("while :", "while [ $n -lt 3 ]"))
             target = cluster.members[number % len(cluster.members)].name
             client(one, "init", IMAGE, name, "--target", target, "--storage", POOL, "-c", "user.actors.ha=auto")
             client(one, "file", "push", "--mode", "0755", str(script), f"{name}/etc/rc")
             client(one, "start", name)
+
+    def _gather(self, cluster: LabCluster, there: LabMember) -> None:
+        wait_for(lambda: self._protected(cluster), "copies of everything", timeout_s=120, every_s=0.3)
+        for row in self._protected(cluster):
+            if row["member"] != there.name:
+                client(there, "move", row["name"], "--target", there.name)
+
+    def _protected(self, cluster: LabCluster) -> list[dict[str, Any]]:
+        """Return the rows of `ha status`; none unless every instance would be taken over."""
+        rows: list[dict[str, Any]] = cluster.members[0].client.get("/internal/ha")["instances"]
+        return rows if len(rows) == len(self.names) and all(row["goes_to"] for row in rows) else []
 
     def _round(self, cluster: LabCluster, number: int) -> None:
         victim = wait_for(lambda: self._ready(cluster, number), "copies of everything", timeout_s=120, every_s=0.3)
@@ -94,8 +112,11 @@ class TakeoverBench:
             last = max(before, key=lambda life: before[life][-1])
             lost_s = before[last][-1] - there[last][-1] if last in there else before[last][-1] - before[last][0]
             self.away_s.append(first_s - died_s)
-            self.lost_s.append(lost_s)
-            self.understated_s.append(max(0.0, lost_s - said_s - (died_s - asked_s)))
+            if name in self.writers:
+                self.lost_s.append(lost_s)
+                # A count looks at the clock before it is written: the first that was lost was written before the second looked
+                missing = before[last][len(there.get(last, ())) :]
+                self.understated_s.append(max(0.0, asked_s - missing[1] - said_s) if len(missing) > 1 else 0.0)
             self.say(f"{number + 1}: {name} was away for {first_s - died_s:.2f} s and lost {lost_s:.2f} s of counting")
         victim.start()
         victim.wait_until_ready(60)
@@ -103,8 +124,8 @@ class TakeoverBench:
 
     def _ready(self, cluster: LabCluster, number: int) -> LabMember | None:
         """Return who dies next, once all of its instances have copies of their present lives."""
-        rows = cluster.members[0].client.get("/internal/ha")["instances"]
-        if len(rows) < len(self.names) or any(not row["goes_to"] for row in rows):
+        rows = self._protected(cluster)
+        if not rows:
             return None
         members = {member.name: member for member in cluster.members}
         owners = sorted({row["member"] for row in rows})

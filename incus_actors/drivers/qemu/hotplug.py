@@ -207,7 +207,12 @@ def _attach(domain: Any, element: Element) -> None:
                 raise DriverError(f"{place}: {error.strerror}") from error
             opened.callback(os.close, files[-1])
         domain.FDAssociate(group, files, 0)
-        _attach_open(domain, written(element), files)
+        try:
+            _attach_open(domain, written(element), files)
+        finally:
+            # libvirt keeps the files of a group until the machine ends, and with them the space of a volume that was deleted since
+            with Path(os.devnull).open("rb") as nothing:
+                domain.FDAssociate(group, [nothing.fileno()], 0)
 
 
 def _attach_open(domain: Any, xml: str, files: list[int]) -> None:

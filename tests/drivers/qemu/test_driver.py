@@ -96,6 +96,14 @@ async def test_a_machine_has_what_it_was_given_and_hears_its_power_button(driver
     assert told.startswith("8192\n")
     assert "0000:06:00.0" in told
 
+    # of a disk that has gone nobody keeps a file open: that would keep the space of its volume
+    (tmp_path / "gone.img").write_bytes(bytes(1 << 20))
+    gone = {"type": "disk", "source": str(tmp_path / "gone.img")}
+    await driver.update_devices(replace(spec, devices={**spec.devices, "gone": gone}))
+    await driver.update_devices(spec)
+    find = ["find", *map(str, Path("/proc").glob("[0-9]*/fd")), "-lname", gone["source"]]
+    assert subprocess.run(find, capture_output=True, check=False).stdout == b""
+
     # calls that guests keep waiting, by not letting go of devices, keep nobody else waiting
     together = threading.Barrier(40)
     await asyncio.gather(*(driver._hypervisor.call(lambda _: together.wait(BOOT_S)) for _ in range(together.parties)))

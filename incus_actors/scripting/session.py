@@ -164,7 +164,10 @@ class Session:
                 return
 
             if call.once and not call.talk and not call.more:
+                running.goes_on = self._house.routes.changes(asked)
                 answer = await self._house.change(asked, self.caller, call.once, running)
+                if running.ended:
+                    return
             else:
                 if not (call.talk or call.more or call.name in _WAITS):
                     await running.take_turn()
@@ -263,6 +266,8 @@ class _Running:
     def __init__(self, session: Session, call: Call) -> None:
         self.call = call
         self.begun = False
+        self.goes_on = False  #: a change, which nothing stops: it counts for its caller until it is done
+        self.ended = False  #: nobody waits for it any more
         self.window = Window(STREAM_WINDOW)
         self.incoming = Incoming()
         self.task: asyncio.Task[None] | None = None
@@ -288,9 +293,10 @@ class _Running:
 
     def end(self, reason: str) -> None:
         """Let the handler see that its client has left; one that doesn't look is cancelled."""
+        self.ended = True
         self.window.close()
         self.incoming.fail(ConnectionResetError(reason))
-        if self.task is not None and not self.call.talk:
+        if self.task is not None and not self.call.talk and not self.goes_on:
             self.task.cancel()
 
     async def begin(self, status: int = 101, headers: Mapping[str, str] | None = None) -> None:

@@ -16,6 +16,7 @@ from incus_actors.client.wire import (
     SESSION_WINDOW,
     Answer,
     Call,
+    Cancel,
     Credit,
     Data,
     Ping,
@@ -128,6 +129,21 @@ async def test_what_nobody_has_taken_counts_for_the_caller(house: House, monkeyp
     cast(Routes, house.routes).may_end.set()
     await turns()
     assert (share.held, share.calls) == (0, 0)
+
+
+async def test_a_change_that_nobody_waits_for_counts_until_it_is_done(house: House) -> None:
+    """It goes on: a tenant who cancelled each one at once could have the member hold any number of them."""
+    script = Script(house, share := Share())
+    for number in (1, 2):
+        script.session.take(Call(number, "profiles.update", body=b"x" * 600, once=bytes([number]) * 16))
+    await turns()
+    script.session.take(Cancel(1))
+    script.session.close()
+    await turns()
+    assert (share.held, share.calls) == (1200, 2)
+    cast(Routes, house.routes).may_end.set()
+    await turns()
+    assert (share.held, share.calls, script.heard) == (0, 0, [])
 
 
 async def test_a_call_that_was_cancelled_before_it_began_leaves_nothing(house: House) -> None:

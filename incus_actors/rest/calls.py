@@ -33,6 +33,7 @@ READ_AHEAD_BYTES = 256 << 10
 _PARAMETER = re.compile(r"\{(\w+)[^}]*\}")
 #: What of a request is told in headers: conditions, kinds of content, and Incus' own. Never who asks.
 _HEADERS = re.compile(r"if-match|content-type|x-incus-(?!forwarded-|actors-).*", re.IGNORECASE)
+_HEADER_NAME, _NOT_IN_HEADERS = re.compile(r"[A-Za-z0-9_-]+"), re.compile(r"[\x00-\x08\x0a-\x1f\x7f]")
 _VERBS = {"PUT": "replace", "PATCH": "update", "DELETE": "delete", "HEAD": "head"}
 
 
@@ -169,6 +170,9 @@ class Calls:
             raise BadRequestError(f"{call.name} takes {', or '.join(ways)}")
         if not all(call.parameters.values()):
             raise BadRequestError(f"{call.name} needs a value for each of {', '.join(sorted(call.parameters))}")
+        # They may be passed on to another member, which believes what headers say of the caller
+        if any(not _HEADER_NAME.fullmatch(name) or _NOT_IN_HEADERS.search(text) for name, text in call.headers.items()):
+            raise BadRequestError(f"{call.name} was given a header that HTTP can't carry")
         assert route.resource is not None
         return route, route.url_for(**call.parameters).with_query(dict(call.query))
 

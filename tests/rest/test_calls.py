@@ -4,9 +4,14 @@ from __future__ import annotations
 
 import re
 from pathlib import Path
+from typing import Any, cast
 
+import pytest
+from aiohttp import web
+
+from incus_actors.model.caller import Caller
 from incus_actors.rest.app import collect_routes
-from incus_actors.rest.calls import names
+from incus_actors.rest.calls import Call, Calls, names
 
 LIST = Path(__file__).with_name("routes.txt")
 
@@ -19,3 +24,15 @@ def test_every_route_has_a_name_of_its_own() -> None:
     assert len(told) == len(set(told)) == len(routes)
     lines = sorted(f"{name:<45} {method} {path}" for (method, path), name in found.items())
     assert LIST.read_text().splitlines()[2:] == lines
+
+
+@pytest.mark.parametrize("header", [("X-Incus-a", "b\r\nX-Incus-Forwarded-Protocol: unix"), ("X-Incus-a:\rb", "c")])
+async def test_no_header_of_a_script_can_become_two(header: tuple[str, str]) -> None:
+    async def handler(_: web.Request) -> web.Response:
+        return web.Response()
+
+    app = web.Application()
+    app.router.add_get("/1.0", handler)
+    routes, caller = Calls(app), Caller("tls", "f" * 64, "10.0.0.1", trusted=True)
+    asked = (Call("server.get", headers=dict([one])) for one in (("X-Incus-a", "b c"), header))
+    assert [(await routes.run(call, caller, cast(Any, None))).status for call in asked] == [200, 400]

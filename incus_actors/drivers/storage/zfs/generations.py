@@ -390,6 +390,8 @@ class ZfsGenerations:
         await tools.when_free("zfs", "rename", dataset, aside)
         for key in ("mountpoint", "quota"):
             await run("zfs", "set", f"{key}=none", aside)
+        if not await self._places(pool, aside):  # they were dropped meanwhile: nobody would ever find it again
+            await self._storage.destroy(aside)
         return True
 
 

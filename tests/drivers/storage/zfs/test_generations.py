@@ -90,6 +90,20 @@ async def test_a_volume_s_own_snapshots_say_whose_it_is(tmp_path: Path, monkeypa
     assert set(await ZfsGenerations(zfs).whose(VolumeSpec(POOL, "c1"))) == {"7-ab"}
 
 
+async def test_a_volume_whose_generations_go_while_it_becomes_a_copy_goes_too(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """It stayed for ever, and counted for nobody: a tenant could fill the pool by moving an instance to and fro."""
+    zfs: Any = Zfs(tmp_path, monkeypatch, {"7-ab@3.1-x": "tank/containers/c1"})
+
+    async def unmount(_: str) -> None:
+        zfs.there.clear()
+
+    zfs.unmount = unmount
+    assert await ZfsGenerations(zfs).retire(VolumeSpec(POOL, "c1"))
+    assert [name.rpartition("/")[0] for name in zfs.destroyed] == ["tank/replicas"]
+
+
 @pytest.mark.parametrize("name", ["a@b", "a#b", "a%b", "a,b", "a\nb", "ä"])
 async def test_names_lead_to_no_other_dataset_nor_to_several_snapshots(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, name: str

@@ -123,9 +123,11 @@ def _changed(key: str, old: Config, new: Config) -> str:
     return "" if old.get(key) == new.get(key) else new.get(key, "")
 
 
-def limits_disks(project: Config) -> bool:
-    """Return whether the sizes of a project's volumes have a limit, in all pools or in one."""
-    return any(key == "limits.disk" or key.startswith(POOL_LIMIT) for key in _aggregates(project))
+def disk_limit(project: Config, pool: str) -> int | None:
+    """Return how many bytes a project's volumes may have in a pool, None if there is no limit. Raises ValueError."""
+    return min(
+        (_parsed(key, project[key]) for key in ("limits.disk", POOL_LIMIT + pool) if project.get(key)), default=None
+    )
 
 
 def _aggregates(project: Config) -> list[str]:

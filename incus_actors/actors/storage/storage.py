@@ -19,7 +19,7 @@ from typing import Any
 
 from incus_actors.actors.host import Host, pool_spec
 from incus_actors.actors.runtime.actor import Actor, Later
-from incus_actors.actors.storage import kept_files
+from incus_actors.actors.storage import kept_files, open_files
 from incus_actors.actors.storage.early import EarlyTrees
 from incus_actors.actors.storage.messages import (
     ActivateVolume,
@@ -48,11 +48,10 @@ from incus_actors.actors.storage.messages import (
 )
 from incus_actors.actors.storage.pool_watch import PoolWatch
 from incus_actors.actors.storage.refresh import refresh, undo_refresh
-from incus_actors.domain.project_limits import limits_disks
 from incus_actors.domain.project_rules import restricted
 from incus_actors.drivers.base import DriverError
 from incus_actors.drivers.images.base import ImageFiles
-from incus_actors.drivers.storage.base import FreesLater, StorageDriver
+from incus_actors.drivers.storage.base import StorageDriver
 from incus_actors.drivers.storage.path_trees import PathTrees
 from incus_actors.drivers.storage.pool_paths import PoolPaths
 from incus_actors.drivers.storage.pool_threads import on_pool
@@ -168,7 +167,7 @@ class StorageActor(Actor):
             case DeleteVolume(volume) if volume.kind == "image":  # who makes instances of it has its lock
                 return self._driver(volume.pool).delete_image(volume.pool, volume.name)
             case DeleteVolume(volume):
-                return self._alone(self._delete(volume), volume)
+                return self._alone(open_files.delete(self._host, self._driver(volume.pool), volume), volume)
             case RenameVolume(volume, new):
                 return self._alone(self._driver(volume.pool).rename_volume(volume, new), volume, new)
             case ActivateVolume(volume):
@@ -177,9 +176,8 @@ class StorageActor(Actor):
                 return self._alone(self._driver(volume.pool).resize_volume(volume, size), volume)
             case VolumeUsage(volume):
                 return self._driver(volume.pool).volume_usage(volume)
-            case CopyVolume(source, target, snapshots, snapshot):
-                copying = self._driver(target.pool).copy_volume(source, target, snapshots, snapshot=snapshot)
-                return self._alone(copying, source, target)
+            case CopyVolume(source, target):
+                return self._alone(self._copy(message), source, target)
             case ReceiveVolume():
                 return self._alone(_within_size(self._take_in(message), message.volume), message.volume)
             case RefreshVolume(volume):
@@ -226,6 +224,7 @@ class StorageActor(Actor):
 
     async def _create(self, message: CreateVolume) -> Path:
         volume, driver = message.volume, self._driver(message.volume.pool)
+        await open_files.check_room(self._host, driver, volume)
         async with self._turn(volume.project):
             tree = None
             if message.image is not None:
@@ -238,17 +237,15 @@ class StorageActor(Actor):
             await self._remember_image(volume.pool, message.image)
         return path
 
-    async def _delete(self, volume: VolumeSpec) -> None:
-        """A tenant could keep a file open, and with it the space of a volume that counts no more: so its row stays until the space is free."""
-        driver, project = self._driver(volume.pool), projects.project(self._host.database(), volume.project)
-        counts = project is not None and restricted(project.config) and limits_disks(project.config)
-        if counts and volume.kind == "custom" and isinstance(driver, FreesLater):
-            await driver.delete_and_free(volume)
-        else:
-            await driver.delete_volume(volume)
+    async def _copy(self, message: CopyVolume) -> None:
+        driver = self._driver(message.target.pool)
+        await open_files.check_room(self._host, driver, message.target)
+        await driver.copy_volume(message.source, message.target, message.snapshots, snapshot=message.snapshot)
 
     async def _take_in(self, message: ReceiveVolume) -> None:
         driver = self._driver(message.volume.pool)
+        if not message.moves:
+            await open_files.check_room(self._host, driver, message.volume)
         async with AsyncExitStack() as stack:
             coming = driver.receiver(message.volume, message.form, moves=message.moves)
             receiver = await stack.enter_async_context(coming)

@@ -220,5 +220,11 @@ class Recounts(Protocol):
 class FreesLater(Protocol):
     """A StorageDriver that can delete a volume which is still in use; its space stays taken until that use ends."""
 
-    async def delete_and_free(self, volume: VolumeSpec) -> None:
-        """As `delete_volume`, and return when its space is being freed. Raises MemberError while it is not: to be called again."""
+    async def delete_counted(self, volume: VolumeSpec) -> None:
+        """As `delete_volume`; what stays taken is known to the two below."""
+
+    async def is_freed(self, volume: VolumeSpec) -> bool:
+        """Return whether its space is being freed, after some seconds if it is not. Raises DriverError."""
+
+    async def keeps_within(self, pool: PoolSpec, project: str, most_bytes: int) -> bool:
+        """Return whether a project's deleted volumes can take so much at most, after some seconds if not. Raises DriverError."""

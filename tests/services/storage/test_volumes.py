@@ -244,14 +244,20 @@ async def test_a_project_limits_its_volumes(machine):
 
 async def test_a_deleted_volume_counts_for_a_tenant_until_its_space_is_free(machine, monkeypatch):
     await in_project(machine, **{"restricted": "true", "limits.disk": "30MiB"})
-    life, driver, held = machine.volumes.life, machine.host.storage["dir"], [True]
+    life, driver, held, kept_bytes = machine.volumes.life, machine.host.storage["dir"], [True], [0]
 
-    async def delete_and_free(volume) -> None:
-        await driver.delete_volume(volume)
-        if held:
-            raise MemberError("still taken")
+    async def is_freed(_volume) -> bool:
+        return not held
 
-    monkeypatch.setattr(driver, "delete_and_free", delete_and_free, raising=False)
+    async def keeps_within(_pool, _project, most_bytes) -> bool:
+        return kept_bytes[0] <= most_bytes
+
+    for name, method in (
+        ("delete_counted", driver.delete_volume),
+        ("is_freed", is_freed),
+        ("keeps_within", keeps_within),
+    ):
+        monkeypatch.setattr(driver, name, method, raising=False)
     first, second = (VolumesPost(name=name, config={"size": "20MiB"}) for name in "ab")
     await life.create("local", "p", first)
     with pytest.raises(MemberError, match="still taken"):
@@ -260,6 +266,10 @@ async def test_a_deleted_volume_counts_for_a_tenant_until_its_space_is_free(mach
         await life.create("local", "p", second)
     held.clear()
     await life.delete(VolumeAddress("local", "p", "custom", "a"))
+    kept_bytes[0] = 31 << 20  # of instances, whose rows are gone
+    with pytest.raises(MemberError, match="still take more space"):
+        await life.create("local", "p", second)
+    kept_bytes[0] = 30 << 20
     await life.create("local", "p", second)
 
 

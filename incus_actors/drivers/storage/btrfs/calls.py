@@ -218,17 +218,17 @@ def count_all_drops(root: Path) -> None:
         setting.write_text(str(_LEVELS))
 
 
-def is_kept(root: Path, number: int, *, hurry: bool) -> bool:
-    """Return whether the kernel has not begun to free a subvolume that was destroyed. `hurry`: have it look now, not in half a minute.
+def freed(root: Path, numbers: list[int], *, hurry: bool) -> list[int]:
+    """Return those of these subvolumes that the kernel has begun to free. `hurry`: have it look now, not in half a minute.
     Raises OSError."""
     descriptor = os.open(root, os.O_RDONLY | os.O_DIRECTORY)
     try:
         if hurry:
             _call(descriptor, _SYNC, b"", 1, root)
-        found = _item(descriptor, (_ROOT_TREE, number, number, 0, _NO_LIMIT), _ROOT, root)
+        found = {one: _item(descriptor, (_ROOT_TREE, one, one, 0, _NO_LIMIT), _ROOT, root) for one in numbers}
     finally:
         os.close(descriptor)
-    return bool(found) and not struct.unpack_from("<Q", found, _DROPPED_TO)[0]
+    return [one for one, item in found.items() if not item or struct.unpack_from("<Q", item, _DROPPED_TO)[0]]
 
 
 def _quota(descriptor: int, kind: int, number: int, what: Path) -> bytes:

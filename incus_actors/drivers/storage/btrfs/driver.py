@@ -300,10 +300,23 @@ class BtrfsStorage(PathStorage):
         await tools.drop(path)
         await self._quotas.dropped(path)
 
-    async def delete_and_free(self, volume: VolumeSpec) -> None:
+    async def delete_counted(self, volume: VolumeSpec) -> None:
         """See FreesLater."""
-        delete = partial(self.delete_volume, volume)
-        await self._freeing.after(delete, self.pool_path(volume.pool), self.volume_path(volume))
+        root = self.pool_path(volume.pool)
+        number = await self._freeing.note(root, volume.project, self.volume_path(volume))
+        try:
+            await self.delete_volume(volume)
+        except BaseException:
+            self._freeing.forget(root, volume.project, number)
+            raise
+
+    async def is_freed(self, volume: VolumeSpec) -> bool:
+        """See FreesLater."""
+        return await self._freeing.is_freed(self.pool_path(volume.pool), volume.project, self.volume_path(volume))
+
+    async def keeps_within(self, pool: PoolSpec, project: str, most_bytes: int) -> bool:
+        """See FreesLater."""
+        return await self._freeing.is_within(self.pool_path(pool), project, most_bytes)
 
     async def delete_snapshot(self, volume: VolumeSpec, snapshot: str) -> None:
         """Remove a snapshot, or leave it under its name: one that is still being sent can't go yet, and whoever tries again finds it by that.

@@ -1,4 +1,4 @@
-"""Waits until the space of a deleted volume is free: btrfs keeps all of it while any process has a file, a directory or a mount of it.
+"""Whether the space of deleted volumes is free: btrfs keeps all of it while any process has a file, a directory or a mount of it.
 
 Owns which subvolumes are waited for, as long as the daemon runs; a part of driver.py. Must never look for such processes: a descriptor can be
 where nobody sees it, so only the kernel knows.
@@ -8,42 +8,65 @@ from __future__ import annotations
 
 import asyncio
 import itertools
-from collections.abc import Awaitable, Callable
+from collections import defaultdict
+from collections.abc import Callable, Iterable
 from pathlib import Path
 from typing import Final
+
+from msgspec import Struct
 
 from incus_actors.drivers.storage.btrfs import calls as kernel
 from incus_actors.drivers.storage.btrfs.calls import in_thread
 from incus_actors.drivers.storage.pool_threads import on_pool
-from incus_actors.errors import MemberError
 
 FREED_S: Final = 10.0
 LOOK_S: Final = 0.02
 HURRY_EVERY: Final = 100  #: looks; it has everything in the pool written to the disk
 
 
+class _Deleted(Struct, frozen=True):
+    path: Path
+    size: int  #: what it can hold: who has a file of it open can go on writing
+
+
 class Freeing:
-    """Volumes are named by their paths."""
+    """Pools are named by their roots."""
 
     def __init__(self) -> None:
-        self._numbers: dict[Path, int] = {}
+        self._kept: defaultdict[tuple[Path, str], dict[int, _Deleted]] = defaultdict(dict)  #: by project, by subvolume
 
-    async def after(self, delete: Callable[[], Awaitable[None]], root: Path, path: Path) -> None:
-        """Delete the volume at `path` in the pool at `root`, and wait for its space. Raises MemberError if it stays taken, DriverError."""
-        if await on_pool(path.exists):
-            self._numbers[path] = (await in_thread(kernel.about, path)).id
-        await delete()
-        if path not in self._numbers:
-            return
-        loop = asyncio.get_running_loop()
-        end = loop.time() + FREED_S
-        for look in itertools.count():
-            if not await in_thread(kernel.is_kept, root, self._numbers[path], hurry=not look % HURRY_EVERY):
-                break
+    async def note(self, root: Path, project: str, path: Path) -> int:
+        """Follow a volume that is about to be deleted; return its number for `forget`, 0 if it isn't there. Raises DriverError."""
+        await self._look(root, project, hurry=False)
+        if not await on_pool(path.exists):
+            return 0
+        number, counted = (await in_thread(kernel.about, path)).id, await in_thread(kernel.counted, path)
+        self._kept[root, project][number] = _Deleted(path, max(counted.limit, counted.referenced) if counted else 0)
+        return number
+
+    def forget(self, root: Path, project: str, number: int) -> None:
+        """It was not deleted."""
+        self._kept[root, project].pop(number, None)
+
+    async def is_freed(self, root: Path, project: str, path: Path) -> bool:
+        """Wait until nothing is kept of what was at `path`; return whether that came about. Raises DriverError."""
+        return await self._until(root, project, lambda kept: all(one.path != path for one in kept))
+
+    async def is_within(self, root: Path, project: str, most_bytes: int) -> bool:
+        """Wait until so much is kept at most; return whether that came about. Raises DriverError."""
+        return await self._until(root, project, lambda kept: sum(one.size for one in kept) <= most_bytes)
+
+    async def _until(self, root: Path, project: str, enough: Callable[[Iterable[_Deleted]], bool]) -> bool:
+        loop, looks = asyncio.get_running_loop(), itertools.count()
+        end, kept = loop.time() + FREED_S, self._kept[root, project]
+        while not enough(kept.values()):
             if loop.time() > end:
-                raise MemberError(
-                    "The volume is deleted, but its space is still taken, and counts for the project until it is free",
-                    remedy="close the files that instances have open in it, or stop them",
-                )
+                return False
+            await self._look(root, project, hurry=not next(looks) % HURRY_EVERY)
             await asyncio.sleep(LOOK_S)
-        del self._numbers[path]
+        return True
+
+    async def _look(self, root: Path, project: str, *, hurry: bool) -> None:
+        if kept := self._kept[root, project]:
+            for number in await in_thread(kernel.freed, root, list(kept), hurry=hurry):
+                kept.pop(number, None)

@@ -468,7 +468,10 @@ async def test_the_space_of_a_deleted_volume_is_not_called_free_while_a_file_of_
         file.write(os.urandom(1 << 20))
         (path / "file").unlink()
         for _ in range(2):  # the second time there is no path any more
-            with pytest.raises(MemberError, match="its space is still taken"):
-                await driver.delete_and_free(volume)
-    await driver.delete_and_free(volume)
+            await driver.delete_counted(volume)
+            assert not await driver.is_freed(volume)
+        asked = (("default", 16 << 20), ("default", 15 << 20), ("other", 0))
+        assert [await driver.keeps_within(pool, *one) for one in asked] == [True, False, True]
+    assert await driver.is_freed(volume)
+    assert await driver.keeps_within(pool, "default", 0)
     assert run("btrfs", "subvolume", "list", "-d", driver.pool_path(pool)) == ""

@@ -1,0 +1,45 @@
+"""A tenant who keeps files of deleted volumes open keeps their space, which no row counts any more.
+
+Owns what is done about that in restricted projects that limit their disks; used by StorageActor. Must never keep an instance from leaving
+its member: a move is not refused, nor the deletion of an instance's volume.
+"""
+
+from __future__ import annotations
+
+from typing import Final
+
+from incus_actors.actors.host import Host
+from incus_actors.domain.project_limits import disk_limit
+from incus_actors.domain.project_rules import restricted
+from incus_actors.drivers.storage.base import FreesLater, StorageDriver
+from incus_actors.drivers.storage.specs import VolumeSpec
+from incus_actors.errors import MemberError
+from incus_actors.state.queries import projects
+
+_REMEDY: Final = "close the files that instances have open there, or stop the instances"
+
+
+async def delete(host: Host, driver: StorageDriver, volume: VolumeSpec) -> None:
+    """Delete a volume. Raises DriverError, and MemberError while a custom one keeps its space: so its row stays, and counts."""
+    if not isinstance(driver, FreesLater) or _limit(host, volume) is None:
+        await driver.delete_volume(volume)
+        return
+    await driver.delete_counted(volume)
+    if volume.kind == "custom" and not await driver.is_freed(volume):
+        text = "The volume is deleted, but its space is still taken, and counts for the project until it is free"
+        raise MemberError(text, remedy=_REMEDY)
+
+
+async def check_room(host: Host, driver: StorageDriver, volume: VolumeSpec) -> None:
+    """Raise MemberError if a new volume's project has deleted ones that keep more than all it may have. Not at the first: the kernel may
+    take minutes for those that nobody holds."""
+    if not isinstance(driver, FreesLater) or (limit := _limit(host, volume)) is None:
+        return
+    if not await driver.keeps_within(volume.pool, volume.project, limit):
+        text = f'Deleted volumes of project "{volume.project}" still take more space in pool "{volume.pool.name}" than its limit'
+        raise MemberError(text, remedy=_REMEDY)
+
+
+def _limit(host: Host, volume: VolumeSpec) -> int | None:
+    project = projects.project(host.database(), volume.project)
+    return disk_limit(project.config, volume.pool.name) if project and restricted(project.config) else None

@@ -18,11 +18,11 @@ import subprocess
 import sys
 import tempfile
 import time
-from collections.abc import Awaitable, Callable, Iterator, Sequence
+from collections.abc import AsyncIterator, Awaitable, Callable, Iterator, Sequence
 from pathlib import Path
 from typing import Any
 
-from incus_actors.client import Cluster, Instance, ScriptError, connect
+from incus_actors.client import Change, Cluster, Instance, ScriptError, connect
 from incus_actors.tasks import spawn
 from incus_actors.testing.images.tiny_image import TinyImage
 from incus_actors.testing.lab.cluster import LabCluster
@@ -30,6 +30,7 @@ from incus_actors.testing.lab.processes import LabMember
 
 APPLIED = "INCUS_ACTORS_APPLIED"  #: names the file in which a member notes when it has applied what
 PARTS = ("imports", "seen", "exec", "watchers", "leaders", "many")
+LAST = "the last one"  #: what a crowd of watchers waits for
 _TICK_S = 1 / os.sysconf("SC_CLK_TCK")
 
 
@@ -240,8 +241,8 @@ async def many(c: Cluster, lab: LabCluster, containers: int, rounds: int) -> Non
 async def watchers(c: Cluster, lab: LabCluster, address: str, count: int, writes: int) -> None:
     """What a crowd that watches other things costs a write, and one that watches this: in turns with nobody."""
 
-    async def write() -> None:
-        await c.call("profiles.update", {"description": str(time.perf_counter())}, name="watched")
+    async def write(text: str = "") -> None:
+        await c.call("profiles.update", {"description": text or str(time.perf_counter())}, name="watched")
 
     await c.call("profiles.create", {"name": "watched"})
     crowds = {
@@ -251,36 +252,62 @@ async def watchers(c: Cluster, lab: LabCluster, address: str, count: int, writes
     }
     times: dict[str, list[float]] = {what: [] for what in crowds}
     spent = {what: Spent(lab) for what in crowds}
+    behind_s = []
     for _ in range(4):
         for what, pattern in crowds.items():
-            async with crowd(address, pattern, count if pattern else 0):
+            async with crowd(address, pattern, count if pattern else 0) as said:
                 await write()
                 with spent[what].counted():
                     times[what] += [await timed(write) for _ in range(writes // 4)]
+                await write(LAST)
+                if pattern == "profiles/watched":
+                    begin, seen_by_each = time.perf_counter(), (await said.readline()).split()
+                    behind_s.append(time.perf_counter() - begin)
+                    assert seen_by_each == [b"%d" % (writes // 4 + 2)], seen_by_each
     for what, found in times.items():
         row(f"a write, {what}", found, spent[what].total_s)
+    row(f"… from the last of {writes // 4} writes in a row until all {count} have seen each of them", behind_s)
 
 
 @contextlib.asynccontextmanager
-async def crowd(address: str, pattern: str, count: int) -> Any:
-    """Have so many watchers, over ten connections."""
+async def crowd(address: str, pattern: str, count: int) -> AsyncIterator[asyncio.StreamReader]:
+    """Have so many watchers in a process of their own, which gives way as if it were on another machine; give what that prints."""
+    process = await asyncio.create_subprocess_exec(
+        sys.executable, __file__, "--crowd", address, pattern, str(count), stdout=subprocess.PIPE
+    )
+    try:
+        assert process.stdout is not None
+        await process.stdout.readline()
+        yield process.stdout
+    finally:
+        if process.returncode is None:
+            process.kill()
+        await process.wait()
+        await asyncio.sleep(2)  # until the member has let go of them
+
+
+async def be_crowd(address: str, pattern: str, count: int) -> None:
+    """Watch over ten connections. Print a line when all are there, and when all have seen the description LAST, how many changes each saw."""
+    schedule(0, os.SCHED_IDLE, os.sched_param(0))
+
+    async def follow(watching: AsyncIterator[Change]) -> int:
+        found = 0
+        async for change in watching:
+            found += 1
+            if (change.after or {}).get("description") == LAST:
+                break
+        return found
+
     async with contextlib.AsyncExitStack() as stack:
         links = [await stack.enter_async_context(connect(address)) for _ in range(min(count, 10))]
-
-        async def follow(watching: Any) -> None:
-            async for _ in watching:
-                pass
-
         tasks = [
             spawn(follow(links[number % 10].watch(pattern.format(number))), name="watcher") for number in range(count)
         ]
         while sum(talk.answer.done() for link in links for talk in link.link._talks.values()) < count:  # noqa: ASYNC110, SLF001
             await asyncio.sleep(0.1)
         await asyncio.sleep(2)  # each has its first news still to come
-        yield
-        for task in tasks:
-            task.cancel()
-        await asyncio.gather(*tasks, return_exceptions=True)
+        print(flush=True)
+        print(*set(await asyncio.gather(*tasks)), flush=True)
 
 
 async def leaders(lab: LabCluster, kills: int) -> None:
@@ -392,4 +419,7 @@ def main() -> None:
 
 
 if __name__ == "__main__":
-    member() if APPLIED in os.environ else main()
+    if sys.argv[1:2] == ["--crowd"]:
+        asyncio.run(be_crowd(sys.argv[2], sys.argv[3], int(sys.argv[4])))
+    else:
+        member() if APPLIED in os.environ else main()

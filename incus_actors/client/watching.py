@@ -66,13 +66,13 @@ async def watch(cluster: Cluster, pattern: str, since: int | None) -> AsyncItera
                 opened(answer)
                 settled = position  #: while a state is being told, a lost connection begins it anew
                 while (data := await talk.receive()) is not None:
-                    news = _NEWS.decode(data)
-                    settled = position if news.kind in ("reset", "state") else news.position
-                    told = news.change
-                    if told is not None or news.kind == "reset":
-                        yield _change(news, told)
-                    position = settled
-                    cluster.position = position
+                    for news in _NEWS.decode_lines(data):
+                        settled = position if news.kind in ("reset", "state") else news.position
+                        told = news.change
+                        if told is not None or news.kind == "reset":
+                            yield _change(news, told)
+                        position = settled
+                        cluster.position = position
         except DisconnectedError:
             if cluster.link.closed:
                 raise

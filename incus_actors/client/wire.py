@@ -13,7 +13,7 @@ from typing import Final, TypeAlias
 
 import msgspec
 
-VERSION: Final = 1
+VERSION: Final = 2
 SOCKET_NAME: Final = "scripting.socket"  #: beside unix.socket
 MESSAGE_BYTES_MAX: Final = 1 << 20  #: of one message from a script; a longer body comes as Data
 #: Of its parameters, its query or its headers: nobody else is answered while names are made of them

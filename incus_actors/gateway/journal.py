@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import asyncio
 import re
+import time
 from collections import deque
 from collections.abc import AsyncGenerator, Awaitable, Callable, Iterable, Sequence
 from contextlib import AbstractAsyncContextManager, nullcontext
@@ -28,9 +29,12 @@ KEPT: Final = 5_000
 KEPT_BYTES: Final = 8 << 20
 AGAIN_S: Final = 0.5
 BOOKMARK_S: Final = 60.0  #: while nothing happens that it wants, a watcher is told so often how far the log is
-WAKE_AT_ONCE: Final = (
-    8  #: watchers in one turn of the loop, a quarter of a millisecond: others have their turn between them
-)
+#: Watchers in one turn of the loop, a quarter of a millisecond: others have their turn between them
+WAKE_AT_ONCE: Final = 8
+CROWD: Final = 64  #: watchers who wait for the same
+BUSY_S: Final = 0.03  #: for so long after a change its writer may wait for his answer, or have the next one under way
+CROWD_SHARE: Final = 0.1  #: of the loop's time that a crowd gets meanwhile
+PAUSE_MAX_S: Final = 0.01
 LOOK_AT_ONCE: Final = 200  #: changes, or objects
 COMPARED_MAX: Final = 10_000  #: paths with patterns: beyond that whoever is woken finds out himself
 TOLD_AT_ONCE: Final = 2  #: lists of everything for one caller limited to projects: each lies in memory until it is read
@@ -38,11 +42,13 @@ TOLD_AT_ONCE: Final = 2  #: lists of everything for one caller limited to projec
 
 class News(Struct, frozen=True):
     """What a watcher is told. "change": this has changed. "at": nothing more up to `position`. "reset": what lies between
-    where you were and `position` isn't known here, or not yours to know; everything there is now follows as "state"."""
+    where you were and `position` isn't known here, or not yours to know; everything there is now follows as "state".
+    `more`: another one follows at once, so they can travel together."""
 
     kind: Literal["change", "at", "reset", "state"]
     position: int
     change: Change | None = None
+    more: bool = False
 
 
 class Viewer(Protocol):
@@ -77,19 +83,51 @@ class Pattern:
 
 
 class _Group(Struct, eq=False):
-    """Who waits for the same."""
+    """Who waits for the same. `size` also counts those who are about to be woken."""
 
     wanted: Pattern
     sleepers: set[asyncio.Future[bool]] = field(default_factory=set)
+    size: int = 0
+
+
+class _Waking:
+    """Who is to be woken, in order and a few at a time. Until `busy_until_s` they get CROWD_SHARE of the loop's time."""
+
+    def __init__(self) -> None:
+        self.busy_until_s = 0.0
+        self._due: deque[tuple[asyncio.Future[bool], bool]] = deque()
+
+    def wake(self, sleepers: Iterable[asyncio.Future[bool]], *, changed: bool) -> None:
+        """Give these their answer, behind those who wait for theirs."""
+        idle = not self._due
+        self._due.extend((sleeper, changed) for sleeper in sleepers)
+        if idle:
+            self._wake_some()
+
+    def _wake_some(self) -> None:
+        for _ in range(min(WAKE_AT_ONCE, len(self._due))):
+            sleeper, changed = self._due.popleft()
+            if not sleeper.done():
+                sleeper.set_result(changed)
+        if self._due:
+            asyncio.get_running_loop().call_soon(self._have_run, time.thread_time())
+
+    def _have_run(self, began_s: float) -> None:
+        """Called behind those who were woken last."""
+        if time.monotonic() < self.busy_until_s:
+            pause_s = (time.thread_time() - began_s) * (1 / CROWD_SHARE - 1)
+            asyncio.get_running_loop().call_later(min(pause_s, PAUSE_MAX_S), self._wake_some)
+        else:
+            self._wake_some()
 
 
 class _Sleepers:
-    """Who waits for what. `exactly` by path, `like` by pattern."""
+    """Who waits for what. `exactly` by path, `like` by pattern. A crowd gives way to writes: who is woken later is told more at once."""
 
     def __init__(self) -> None:
         self.exactly: dict[str, _Group] = {}
         self.like: dict[str, _Group] = {}
-        self._waking: deque[tuple[asyncio.Future[bool], bool]] = deque()
+        self._few, self._crowds = _Waking(), _Waking()
 
     async def sleep(self, wanted: Pattern) -> bool:
         """Return True when something may have happened that is wanted, False when it is time to say how far the log is."""
@@ -97,15 +135,18 @@ class _Sleepers:
         group = groups.setdefault(wanted.text, _Group(wanted))
         sleeper: asyncio.Future[bool] = asyncio.get_running_loop().create_future()
         group.sleepers.add(sleeper)
+        group.size += 1
         try:
             return await sleeper
         finally:
             group.sleepers.discard(sleeper)
-            if not group.sleepers and groups.get(wanted.text) is group:
+            group.size -= 1
+            if not group.size:
                 del groups[wanted.text]
 
     def wake_for(self, changes: Sequence[Change]) -> None:
         """Wake those that want one of these."""
+        self._crowds.busy_until_s = time.monotonic() + BUSY_S
         if any(map(_is_decisive, changes)):
             self.wake_all(changed=True)
             return
@@ -123,18 +164,8 @@ class _Sleepers:
             self._wake(group, changed=changed)
 
     def _wake(self, group: _Group, *, changed: bool) -> None:
-        idle = not self._waking
-        self._waking.extend((sleeper, changed) for sleeper in group.sleepers if not sleeper.done())
-        if idle and self._waking:
-            self._wake_some()
-
-    def _wake_some(self) -> None:
-        for _ in range(min(WAKE_AT_ONCE, len(self._waking))):
-            sleeper, changed = self._waking.popleft()
-            if not sleeper.done():
-                sleeper.set_result(changed)
-        if self._waking:
-            asyncio.get_running_loop().call_soon(self._wake_some)
+        sleepers, group.sleepers = group.sleepers, set()
+        (self._crowds if group.size >= CROWD else self._few).wake(sleepers, changed=changed)
 
 
 class Journal:
@@ -230,9 +261,10 @@ class Journal:
             if left:
                 del changes[LOOK_AT_ONCE:]
                 upto = changes[-1].position
-            for change in [change for change in changes if wanted(change)]:  # by the rights of one moment
-                if wanted(change):  # ... and who has lost them meanwhile
-                    yield News("change", change.position, change)
+            changes = [change for change in changes if wanted(change)]  # by the rights of one moment
+            for change in changes:
+                if viewer.sees(change):  # ... and who has lost them meanwhile
+                    yield News("change", change.position, change, more=change is not changes[-1])
                     told = change.position
             position = max(position, upto)
             if not left and end == self._end and position >= self._floor and not await self._sleep(paths):

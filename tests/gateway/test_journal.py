@@ -10,8 +10,9 @@ import pytest
 
 from incus_actors.errors import UnavailableError
 from incus_actors.gateway import journal as journals
-from incus_actors.gateway.journal import LOOK_AT_ONCE, TOLD_AT_ONCE, WAKE_AT_ONCE, Journal, News
+from incus_actors.gateway.journal import CROWD, LOOK_AT_ONCE, TOLD_AT_ONCE, WAKE_AT_ONCE, Journal, News
 from incus_actors.state.changes import Change, last_position
+from incus_actors.tasks import spawn
 
 
 class NoObjects:
@@ -173,6 +174,30 @@ async def test_many_watchers_leave_turns_to_others() -> None:
         most, done = max(most, now - done), now
     assert most <= 2 * WAKE_AT_ONCE
     quiet.cancel()
+
+
+async def test_a_crowd_gives_way_to_writes_and_is_told_more_at_once(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Who watches something else doesn't wait behind it."""
+    monkeypatch.setattr(journals, "BUSY_S", 3600.0)
+    here = journal()
+    here._bookmark_s = 3600.0
+    *crowd, lone = [here.follow(None, path, Sees()) for path in (*["instances/a"] * CROWD, "instances/*")]
+    for watching in (*crowd, lone):
+        await told(watching, 1)
+    tasks = [spawn(told(watching, 2), name="watch") for watching in (*crowd, lone)]
+    await asyncio.sleep(0)
+    loop, pauses = asyncio.get_running_loop(), []
+    with monkeypatch.context() as still:
+        still.setattr(loop, "call_later", lambda _seconds, goes_on: pauses.append(goes_on))
+        for index in (101, 102):
+            here.add(index, [change(index)])
+            for _ in range(CROWD):
+                await asyncio.sleep(0)
+    assert [task.done() for task in tasks] == [False] * CROWD + [True]
+    pauses.pop()()
+    found = [[(news.position >> 16, news.more) for news in await task] for task in tasks[:-1]]
+    assert found.count([(101, False), (102, False)]) == WAKE_AT_ONCE, "they were first"
+    assert found.count([(101, True), (102, False)]) == CROWD - WAKE_AT_ONCE
 
 
 async def test_patterns_are_read_when_a_watcher_comes_and_never_for_a_change(monkeypatch: pytest.MonkeyPatch) -> None:

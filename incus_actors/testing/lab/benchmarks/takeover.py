@@ -9,6 +9,7 @@ from __future__ import annotations
 import contextlib
 import time
 from collections.abc import Callable
+from concurrent.futures import ThreadPoolExecutor
 from functools import partial
 from typing import Any
 
@@ -88,10 +89,10 @@ class TakeoverBench:
             client(one, "start", name)
 
     def _gather(self, cluster: LabCluster, there: LabMember) -> None:
-        wait_for(lambda: self._protected(cluster), "copies of everything", timeout_s=120, every_s=0.3)
-        for row in self._protected(cluster):
-            if row["member"] != there.name:
-                client(there, "move", row["name"], "--target", there.name)
+        rows = wait_for(lambda: self._protected(cluster), "copies of everything", timeout_s=120, every_s=0.3)
+        away = [row["name"] for row in rows if row["member"] != there.name]
+        with ThreadPoolExecutor(4) as threads:
+            list(threads.map(lambda name: client(there, "move", name, "--target", there.name), away))
 
     def _protected(self, cluster: LabCluster) -> list[dict[str, Any]]:
         """Return the rows of `ha status`; none unless every instance would be taken over."""

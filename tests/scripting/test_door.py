@@ -15,7 +15,7 @@ from instance_kit import machines, until
 from script_kit import scripted
 
 from incus_actors.client import DisconnectedError, OperationFailedError, RefusedError, blocking, connect
-from incus_actors.client.wire import Answer, Call, Data, Goodbye, Hello, Welcome, encode, from_member
+from incus_actors.client.wire import VERSION, Answer, Call, Data, Goodbye, Hello, Welcome, encode, from_member
 from incus_actors.errors import UnavailableError
 from incus_actors.gateway.journal import Journal, News
 
@@ -205,7 +205,7 @@ def raw(member):
         ((b"\xff" * 100,), "not understood"),
         ((b"\x91" * 100_000,), "not understood"),
         ((encode(Hello(1)), b"more"), "a message has one part"),
-        ((encode(Hello(99)),), "this member speaks version 1"),
+        ((encode(Hello(99)),), f"this member speaks version {VERSION}"),
     ],
 )
 async def test_nonsense_is_cut_off_with_a_reason(member, c, raw, frames, reason):

@@ -204,7 +204,7 @@ def raw(member):
     [
         ((b"\xff" * 100,), "not understood"),
         ((b"\x91" * 100_000,), "not understood"),
-        ((encode(Hello(1)), b"more"), "a message has one part"),
+        ((encode(Hello(VERSION)), b"more"), "a message has one part"),
         ((encode(Hello(99)),), f"this member speaks version {VERSION}"),
     ],
 )
@@ -219,13 +219,13 @@ async def test_nonsense_is_cut_off_with_a_reason(member, c, raw, frames, reason)
 
 async def test_who_hasnt_said_hello_is_told_to(raw):
     assert await raw.ask(encode(Call(1, "instances.list"))) == Goodbye("not connected")
-    assert isinstance(await raw.ask(encode(Hello(1))), Welcome)
+    assert isinstance(await raw.ask(encode(Hello(VERSION))), Welcome)
     assert isinstance(await raw.ask(encode(Call(1, "instances.list"))), Answer)
 
 
 async def test_a_reader_that_never_reads_holds_up_nobody(member, c, raw):
     """What waits for it is bounded by its window; others are served meanwhile."""
-    await raw.ask(encode(Hello(1)))
+    await raw.ask(encode(Hello(VERSION)))
     web = await c.launch("tiny", "c1")
     await web.push(b"x" * 4_000_000, "/big")
     raw.socket.send(encode(Call(1, "instances.files.get", {"name": "c1"}, {"path": "/big"})))
@@ -239,7 +239,7 @@ async def test_a_reader_that_never_reads_holds_up_nobody(member, c, raw):
 
 async def test_more_data_than_allowed_ends_it(member, raw):
     """To a handler that doesn't read."""
-    await raw.ask(encode(Hello(1)))
+    await raw.ask(encode(Hello(VERSION)))
     operation = member.api.gateway.operations.create(kind="task", description="Sleeping", project="default", run=None)
     raw.socket.send(encode(Call(1, "operations.wait.get", {"id": operation.id}, talk=True)))
     for _ in range(3):
@@ -278,7 +278,7 @@ async def test_a_watcher_hears_that_its_watch_broke_off(member, raw, monkeypatch
         raise UnavailableError("the state is being exchanged")
 
     monkeypatch.setattr(Journal, "follow", broken)
-    await raw.ask(encode(Hello(1)))
+    await raw.ask(encode(Hello(VERSION)))
     assert (await raw.ask(encode(Call(1, "changes.watch")))).streams
     assert not (await raw.hear()).end
     assert "being exchanged" in (await raw.hear()).error
@@ -291,7 +291,7 @@ async def test_a_change_that_is_asked_for_again_ran_once(member, raw):
     once = (time.time_ns() // 1_000_000).to_bytes(6, "big") + os.urandom(10)
     answers = []
     for _ in range(2):
-        await raw.ask(encode(Hello(1)))
+        await raw.ask(encode(Hello(VERSION)))
         answers.append(await raw.ask(encode(Call(1, "instances.create", body=body, once=once))))
         member.door.forget()
         assert isinstance(await raw.hear(), Goodbye)

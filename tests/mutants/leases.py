@@ -184,7 +184,7 @@ LEASES = (
     broken(
         "L15",
         "an instance that comes back goes on as it was before others had it",
-        200_003,
+        200_082,
         (f"{HOLDER}.observe", "self._left |= {", "self._left = {"),
         (f"{DAEMON}._look_after", "instance not in self.ending and ", ""),
     ),

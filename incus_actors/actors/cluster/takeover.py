@@ -43,6 +43,7 @@ from incus_actors.domain.leases.planner import (
     Planner,
     TakeBack,
     Unbar,
+    still_booting,
 )
 from incus_actors.domain.leases.settings import THRESHOLD, settings
 from incus_actors.domain.leases.takeover import Successor, Waiting, choose, furthest, in_order
@@ -180,17 +181,15 @@ class TakeoverActor(Actor):
         stuck = [key[0] for key, since_ms in self._given_ms.items() if now_ms - since_ms > PATIENCE_MS]
         return self._planner.look(now_ms, state, asked, best, stuck, self._booting(state, status))
 
-    def _booting(self, state: LeaseState, status: ConsensusStatus) -> set[int]:
-        """Return the members that may not be up yet since all of them were off: whoever boots first doesn't take everything over. One that was
-        heard of since is up, and if nobody has been off for as long as that may take, neither were the others."""
+    def _booting(self, state: LeaseState, status: ConsensusStatus) -> Collection[int]:
         bound = {found.owner for found in state.instances.values() if found.current} - {status.member_id}
         unheard = {member for member in bound if self._heartbeats.last_beat(member) is None}
-        grace_s = settings(config.global_config(self._host.database())).boot_grace_ms / 1000 if unheard else 0
-        if not unheard or read_host_facts().uptime_s >= grace_s:
-            return set()
+        if not unheard:
+            return ()
         there = [peer.id for peer in status.peers if 0 <= peer.last_contact_ms <= THERE_MS]
-        beats = [beat for beat in map(self._heartbeats.last_beat, there) if beat is not None]
-        return set() if any(beat.uptime_s >= grace_s for beat in beats) else unheard
+        uptimes_s = [beat.uptime_s for beat in map(self._heartbeats.last_beat, there) if beat is not None]
+        grace_ms = settings(config.global_config(self._host.database())).boot_grace_ms
+        return still_booting(unheard, [read_host_facts().uptime_s, *uptimes_s], grace_ms)
 
     async def _do(self, action: Action, state: LeaseState) -> None:
         """Do one thing. What doesn't work now is found again by the next look."""

@@ -32,7 +32,7 @@ from incus_actors.domain.leases.holder import (
     NoLeaseError,
     Proposal,
 )
-from incus_actors.domain.leases.leases import ASKS, AUTO, MODE
+from incus_actors.domain.leases.leases import AUTO, MODE
 from incus_actors.domain.leases.settings import Settings, heals, settings
 from incus_actors.domain.members import MemberState
 from incus_actors.drivers.base import DriverError, InstanceSpec, RunStatus
@@ -266,7 +266,7 @@ class LeaseKeeper:
 
     async def _rest(self, holder: Holder, guarded: GuardedInstances) -> None:
         """Return when a proof has come, rows have changed, or it is time for the next question, or to hear the guard."""
-        rest_s = min(HEAR_S, self._asked_s + holder.lease_ms / 1000 / ASKS - time.monotonic())
+        rest_s = min(HEAR_S, self._asked_s + holder.ask_every_ms(self._now()) / 1000 - time.monotonic())
         # It should have asked by now, and could not: what fails is not tried again without a pause
         if rest_s <= 0 or holder.waits or (guarded and guarded.problem):
             rest_s = LOOK_S
@@ -306,11 +306,12 @@ class LeaseKeeper:
 
     async def _round(self, holder: Holder, guarded: GuardedInstances) -> None:
         self._observe(holder)
-        if time.monotonic() - self._asked_s >= holder.lease_ms / 1000 / ASKS and (guarded.answers or not guarded):
+        every_s = holder.ask_every_ms(self._now()) / 1000
+        if time.monotonic() - self._asked_s >= every_s and (guarded.answers or not guarded):
             self._asked_s = time.monotonic()
             self._begin(self._ask(holder), "leases: ask for a proof")
             with contextlib.suppress(TimeoutError):  # one look, and one word with the guard, for both
-                async with asyncio.timeout(PROOF_S):
+                async with asyncio.timeout(min(PROOF_S, every_s / 2)):
                     await self._due.wait()
             self._due.clear()
             self._observe(holder)

@@ -218,18 +218,27 @@ def instances(count: int, json_file: Path | None) -> None:
 
 @bench.command()
 @click.option("--runs", default=30, show_default=True, help="How often a server dies.")
+@click.option("--cuts", default=0, show_default=True, help="How often one is cut off for 2 s before that.")
 @click.option("--instances", default=6, show_default=True, help="Small containers, over three servers.")
 @click.option("--writing", type=click.IntRange(min=1), help="How many of them write all the time.  [default: all]")
 @click.option("--together", is_flag=True, help="All of them are on the server that dies.")
 @click.option("--driver", type=click.Choice(["btrfs", "zfs"]), default="btrfs", show_default=True, help="Of the pool.")
 @click.option("--json", "json_file", type=click.Path(path_type=Path), default=None, help="Result file.")
-def ha(runs: int, instances: int, writing: int | None, together: bool, driver: str, json_file: Path | None) -> None:
+def ha(
+    runs: int, cuts: int, instances: int, writing: int | None, together: bool, driver: str, json_file: Path | None
+) -> None:
     """Kill a server with everything on it: how long until its instances run elsewhere, and what is lost?"""
     _need_root()
     from incus_actors.testing.lab.benchmarks.takeover import TakeoverBench
 
     rows = TakeoverBench(
-        runs=runs, instances=instances, writing=writing or instances, together=together, driver=driver, say=_say
+        runs=runs,
+        cuts=cuts,
+        instances=instances,
+        writing=writing or instances,
+        together=together,
+        driver=driver,
+        say=_say,
     ).run()
     _report("ha", rows, "it takes nothing over from local disks", json_file)
 

@@ -13,9 +13,10 @@ from typing import Final, TypeAlias, TypeVar
 from msgspec import Struct, field
 
 from incus_actors.clock import Moment
-from incus_actors.domain.leases.leases import LEASE_MS, LeaseState
+from incus_actors.domain.leases.leases import ASKS, LEASE_MS, LeaseState, waiting_ms
 
 LIMIT_MS: Final = 10_000
+AGAIN_MS: Final = 100  #: between two questions while one is not answered
 MARGIN_MS: Final = 500
 
 #: Until when an instance runs without another proof; None: for ever, nobody can take it over.
@@ -171,6 +172,14 @@ class Holder(Struct):
         """When the question left that was granted last."""
         return None if self._lease is None else self._lease[0]
 
+    def ask_every_ms(self, now: Moment) -> int:
+        """Return how far questions are apart now: closely from one that had no answer until the leader gives up, so that a cut which ends in
+        time costs nothing."""
+        usual_ms, lease = self.lease_ms // ASKS, self.lease
+        if lease is None or lease.plus(usual_ms + AGAIN_MS).is_ahead_of(now):
+            return usual_ms
+        return min(AGAIN_MS, usual_ms) if lease.plus(waiting_ms(self.lease_ms)).is_ahead_of(now) else usual_ms
+
     @property
     def waits(self) -> bool:
         """Whether something is to be done as soon as rows are applied here, or the guard has a line."""
@@ -314,7 +323,10 @@ class Holder(Struct):
         if instance_id in self.lines:
             line = self.lines[instance_id]
             if line is None or not line.is_ahead_of(now):
-                self._binding.add(instance_id)  # first the guard has a line, then others may rely on it
+                # First the guard has a line, then others may rely on it. Not one that is about to end: it would be frozen for nothing
+                coming = self._line()
+                lasts = coming is not None and coming.is_ahead_of(now.plus(self.lease_ms // ASKS))
+                (self._binding.add if lasts else self._binding.discard)(instance_id)
                 return found
         for target in fresh:
             if (instance_id, target) not in self._promised:

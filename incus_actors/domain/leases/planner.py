@@ -7,7 +7,7 @@ every decision names the count of losses for which it was made.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Collection, Mapping
+from collections.abc import Callable, Collection, Iterable, Mapping
 from typing import Final, TypeAlias
 
 from msgspec import Struct, field
@@ -82,6 +82,12 @@ class GiveAgain(Struct, frozen=True):
 Action: TypeAlias = Bar | MakeSure | Unbar | Lose | TakeBack | Give | GiveAgain
 #: (instance, where it is, who may have it) → the best of them, or None: nobody now
 Choose: TypeAlias = Callable[[int, Standing, Collection[int]], int | None]
+
+
+def still_booting(unheard: Collection[int], uptimes_s: Iterable[float], grace_ms: int) -> Collection[int]:
+    """Return the members that may not be up yet since all of them were off: whoever boots first doesn't take everything over. `unheard`: since
+    this daemon began; `uptimes_s`: of the machines that are there. If one of these has been up for as long as booting may take, nobody is."""
+    return unheard if all(uptime_s * 1000 < grace_ms for uptime_s in uptimes_s) else ()
 
 
 class _Barred(Struct):

@@ -7,10 +7,12 @@ never report a row that it did not measure.
 from __future__ import annotations
 
 import contextlib
+import math
 import time
 from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
 from functools import partial
+from itertools import pairwise
 from typing import Any
 
 from incus_actors.testing.lab.benchmarks.everyday import IMAGE, Row, client, sample, tiny_image
@@ -21,15 +23,25 @@ from incus_actors.testing.lab.processes import LabMember
 
 PRODUCT = "incus_actors"
 PREFIX = "hab"
+CUT_S = 2.0
 
 
 class TakeoverBench:
     """`runs` times somebody dies who has some of `instances`, or with `together` all of them. The first `writing` of them write all the time."""
 
     def __init__(
-        self, *, runs: int, instances: int, writing: int, together: bool, driver: str, say: Callable[[str], None]
+        self,
+        *,
+        runs: int,
+        cuts: int,
+        instances: int,
+        writing: int,
+        together: bool,
+        driver: str,
+        say: Callable[[str], None],
     ) -> None:
         self.runs = runs
+        self.cuts = cuts
         self.driver = driver
         self.names = [f"c{number}" for number in range(1, instances + 1)]
         self.writers = self.names[:writing]
@@ -51,6 +63,7 @@ class TakeoverBench:
                 f"copies and leases of {INSTANCES} idle instances take {idle:.1f} % of a processor, on all members together"
             )
             self._count(cluster)
+            cuts = self._cuts(cluster) if self.cuts else []
             for number in range(self.runs):
                 if self.together:
                     self._gather(cluster, cluster.members[number % len(cluster.members)])
@@ -60,6 +73,7 @@ class TakeoverBench:
                 sample("counted and lost", PRODUCT, "s", self.lost_s, p99=1.0),
                 sample(f"protection of {INSTANCES} idle instances", PRODUCT, "% of a core", [idle], 3.0),
                 sample("lost beyond what `ha status` had said", PRODUCT, "s", self.understated_s, p99=0.0),
+                *cuts,
             ]
         finally:
             with contextlib.ExitStack() as end:
@@ -87,6 +101,32 @@ class TakeoverBench:
             client(one, "init", IMAGE, name, "--target", target, "--storage", POOL, "-c", "user.actors.ha=auto")
             client(one, "file", "push", "--mode", "0755", str(script), f"{name}/etc/rc")
             client(one, "start", name)
+
+    def _cuts(self, cluster: LabCluster) -> list[Row]:
+        """Cut a follower off for CUT_S, again and again: neither is its first instance to stand still, nor to begin anew."""
+        assert cluster.network is not None
+        still_s, again = [], 0
+        for number in range(self.cuts):
+            rows = wait_for(lambda: self._protected(cluster), "copies of everything", timeout_s=120, every_s=0.3)
+            followers = {member.name: member for member in cluster.members if member is not cluster.leader()}
+            row = next(row for row in rows if row["member"] in followers and row["name"] in self.writers)
+            owner = followers[row["member"]]
+            time.sleep(1 + number * 0.07 % 0.6)  # at any moment between two questions
+            began_s, at = now_s(), cluster.members.index(owner) + 1
+            cluster.network.cut(at)
+            time.sleep(CUT_S)
+            cluster.network.heal(at)
+            time.sleep(2.5)
+            if begun_again(cluster.members, row["name"], began_s):
+                again += 1
+                continue
+            counts = [one for life in lives(owner, row["name"]).values() for one in life if one > began_s]
+            still_s.append(max(later - sooner for sooner, later in pairwise([*sorted(counts), now_s()])))
+            self.say(f"cut {number + 1}: at most {still_s[-1]:.2f} s between two counts")
+        return [
+            sample(f"cut off for {CUT_S:g} s: longest time between two counts", PRODUCT, "s", still_s or [math.inf]),
+            sample(f"… restarts in {self.cuts} cuts", PRODUCT, "", [again], 0),
+        ]
 
     def _gather(self, cluster: LabCluster, there: LabMember) -> None:
         rows = wait_for(lambda: self._protected(cluster), "copies of everything", timeout_s=120, every_s=0.3)

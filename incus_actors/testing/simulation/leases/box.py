@@ -33,6 +33,9 @@ class Box(Host):
     def __init__(self, world: LeaseWorld, disk: Disk, rng: random.Random) -> None:
         super().__init__(world, disk, rng)
         self.boots = 0
+        self.booted_us: int | None = None  #: None while it has no power
+        self.stopped_us = 0  #: when its daemon ended last
+        self.pauses = 0  #: how often its guard has frozen something that executed
         self.slept_us = 0
         self.asleep_since_us: int | None = None
         self.hung_until_us = 0  #: the main loop of the daemon; consensus goes on
@@ -71,15 +74,18 @@ class Box(Host):
             super().start()
             if self.life != life:
                 self.hung_until_us = 0
+                if self.booted_us is None:
+                    self.booted_us = self.world.now_us
                 self.world.daemon(self)
 
     def stop(self, *, power: bool = False, silent: bool = False) -> None:
         """The daemon dies; with `power` everything else here, too."""
         if power:
             self.wake()
+        self.stopped_us = self.world.now_us
         super().stop(power=power, silent=silent)
         if power:
-            self.boots += 1
+            self.boots, self.booted_us = self.boots + 1, None
             self._note_ends()
             self.containers.clear()
             self.last_lines.clear()
@@ -159,6 +165,7 @@ class Box(Host):
         now = self.moment()
         for group, freeze in self.guard.due(now.raw_ns, now.boot_ns):
             self._note_ends()
+            self.pauses += freeze and self.executes(int(group))
             self.guard.done(group, freeze)
         left = self.guard.next_ns(now.raw_ns, now.boot_ns)
         if left is not None:

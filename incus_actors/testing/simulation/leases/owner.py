@@ -36,6 +36,7 @@ from incus_actors.domain.leases.planner import (
     Planner,
     TakeBack,
     Unbar,
+    still_booting,
 )
 from incus_actors.model.transaction import Transaction
 from incus_actors.state.codec import encode_transaction
@@ -70,6 +71,7 @@ class Daemon:
         )
         self.under_way: set[Proposal] = set()
         self.telling = False
+        self.born_us, self.asked_us = self.world.now_us, 0
         self.allowed_ms: dict[int, int] = {}  #: when a question left → the longest lease that the rows allowed then
         self.starting: set[int] = set()
         self.ending: set[int] = set()
@@ -117,8 +119,14 @@ class Daemon:
     # --- the owner ------------------------------------------------------------------------------------------
 
     def ask(self) -> None:
-        """Ask for a proof of contact: six times per lease, if the guard has answered."""
-        self.box.main(self.world.lease_ms * 1_000 // ASKS, self.ask)
+        """Ask for a proof of contact: some times per lease, if the guard has answered."""
+        if self.world.wanted.punctual:
+            self.box.main(TICK_US // 5, self.ask)
+            if self.world.now_us < self.asked_us + self.holder.ask_every_ms(self.box.moment()) * 1_000:
+                return
+            self.asked_us = self.world.now_us
+        else:
+            self.box.main(self.world.lease_ms * 1_000 // ASKS, self.ask)
         if self.telling or (self.holder.idle and not self.world.binding):
             return
         world, ticket, asked = self.world, self.holder.ticket(), self.box.moment()
@@ -213,7 +221,10 @@ class Daemon:
                 self.world.promises.decided(proposal)
             self.holder.decided(proposal, outcome, index)
 
-        self.propose(_written(proposal, self.box.id), told, self.rng.choice((0, 1_000, 1_000, 300_000, 1_000_000)))
+        self.propose(_written(proposal, self.box.id), told, self._late_us(0, 1_000, 1_000, 300_000, 1_000_000))
+
+    def _late_us(self, *choices: int) -> int:
+        return choices[0] if self.world.wanted.punctual else self.rng.choice(choices)
 
     def _kill(self, instance: int) -> None:
         self.box.kill(instance)
@@ -290,7 +301,7 @@ class Daemon:
                 self.box.main(late_us, program)
             else:
                 life = self.box.boots
-                late_us = self.rng.choice((late_us, late_us, self.world.lease_ms * 2_000))
+                late_us = self._late_us(late_us, late_us, self.world.lease_ms * 2_000)
                 self.world.after(late_us, lambda: program() if life == self.box.boots else None)
 
         self.telling = True  # the guard is told one thing after the other
@@ -332,7 +343,7 @@ class Daemon:
         }
         state, _ = self._state()
         stuck = [i for i, found in state.instances.items() if found.given and self.rng.random() < 0.02]
-        for action in planner.look(box.local_ms(), state, asked, self._choose, stuck):
+        for action in planner.look(box.local_ms(), state, asked, self._choose, stuck, self._booting()):
             match action:
                 case Bar():
                     self._bar(term, planner, action, state)
@@ -344,6 +355,12 @@ class Daemon:
                     box.main(0, box.step, ev.Unbar(term, member))
                 case _:
                     self.propose(_decided(action, term), lambda _outcome, _index: None, self._queue_us())
+
+    def _booting(self) -> Collection[int]:
+        world = self.world
+        unheard = [box.id for box in world.boxes() if not box.running and box.stopped_us <= self.born_us]
+        there = [box.booted_us for box in world.boxes() if box.running and box.booted_us is not None]
+        return still_booting(unheard, [(world.now_us - us) / 1e6 for us in there], world.wanted.boot_grace_ms)
 
     def _queue_us(self) -> int:
         """From a decision to the log is a way, too."""

@@ -70,6 +70,11 @@ class LeasePlan(Struct, frozen=True):
     lease_ms: int
     restless: bool = False
     slow: bool = False
+    limit_ms: int = 6_000  #: more than this is never lost
+    boot_grace_ms: int = 0
+    punctual: bool = (
+        False  #: no proposal and no start is late by chance, and questions are as far apart as the daemon's
+    )
 
 
 def draw_lease_plan(seed: int, *, chaos_ms: int = CHAOS_MS) -> LeasePlan:
@@ -231,7 +236,8 @@ class LeaseWorld(World):
     def __init__(self, wanted: LeasePlan, *, trace: bool = False) -> None:
         self.book = Book(wanted.plan.voters, wanted.instances)
         self.instances = tuple(range(1, wanted.instances + 1))
-        self.lease_ms = wanted.lease_ms
+        self.wanted = wanted
+        self.lease_ms, self.limit_ms = wanted.lease_ms, wanted.limit_ms
         self.binding = True
         self.restless, self.slow = wanted.restless, wanted.slow
         self.copies: dict[int, dict[int, int]] = {instance: {} for instance in self.instances}
@@ -242,11 +248,6 @@ class LeaseWorld(World):
         self.lives: dict[int, int] = {}  #: instance → the entry by which another member than before has begun it
         super().__init__(wanted.plan, trace=trace)
         self.after(COPY_US, self._copy)
-
-    @property
-    def limit_ms(self) -> int:
-        """More than this is never lost."""
-        return 6_000
 
     def _make_machine(self) -> BookMachine:
         return BookMachine(self.book)
@@ -338,6 +339,8 @@ class LeaseWorld(World):
                     raise ViolationError("H-TOKEN", f"a process that is no more has bound instance {instance}")
             if not same and standing.given and was is not None and was.owner == owner and after.member(owner).lost:
                 self.taken_over += 1
+                if standing.owner not in was.current or after.member(standing.owner).lost:
+                    raise ViolationError("H-PLACE", f"instance {instance} is given to {standing.owner}: {was}")
                 self._taken(instance, owner, standing.owner)
         for box in self.boxes():
             if after.member(box.id).lost and not before.member(box.id).lost:
@@ -354,7 +357,7 @@ class LeaseWorld(World):
                 )
 
     def _taken(self, instance: int, owner: int, target: int) -> None:
-        """An instance of a lost member was given away: H-LINE, H-LIMIT, H-PLACE."""
+        """An instance of a lost member was given away: H-LINE, H-LIMIT."""
         box = self.hosts[owner]
         assert isinstance(box, Box)
         self.note("given", owner, f"instance {instance} to member {target}")

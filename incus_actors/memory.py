@@ -1,6 +1,6 @@
 """How glibc gives memory of this process back to the machine.
 
-Owns three settings of malloc, made before the first thread starts; called by the daemon's command line, and around streams of volumes. By default glibc
+Owns three settings of malloc, made before the first thread starts; called by the daemon's command line, its collector, and around streams of volumes. By default glibc
 keeps a pool for every thread and returns hardly anything: a daemon with ten threads then holds megabytes that it freed.
 """
 
@@ -37,7 +37,13 @@ def streaming() -> Iterator[None]:
     finally:
         _streams.pop()
         if not _streams and _return_above(_THRESHOLD_BYTES):
-            _libc.malloc_trim(0)
+            give_back()
+
+
+def give_back() -> None:
+    """Return free pages in the middle of the pool, too: by itself glibc returns only its end."""
+    if not _streams and hasattr(_libc, "malloc_trim"):
+        _libc.malloc_trim(0)
 
 
 def _return_above(size: int) -> bool:

@@ -9,8 +9,10 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import gc
+import sys
 import time
 
+from incus_actors.memory import give_back
 from incus_actors.tasks import spawn
 
 LOOK_S = 0.1
@@ -19,6 +21,7 @@ IDLE_LATE_MS = 2.0  #: a loop that wakes us this punctually had nothing else to 
 YOUNG = 1_000  #: new objects that are worth a look; each level up after so many collections of the level below:
 LEVELS = 10
 MOST_YOUNG = 20_000  #: collected even when busy: some megabytes, and about two milliseconds
+TRIM_EVERY_S = 1.0  #: at least between two times that free memory is given back
 FULL_EVERY_S = 10.0  #: at least between two full collections
 FULL_AT_LATEST_S = 120.0  #: after so long, even when busy
 
@@ -61,10 +64,15 @@ class IdleCollector:
         await asyncio.sleep(LOOK_S)  # the start is not held up for it
         gc.collect()
         gc.freeze()  # what is there now lives as long as the process: full collections need not look at it
-        full_s, young = time.monotonic(), 0
+        full_s, young, modules = time.monotonic(), 0, len(sys.modules)
+        busy, trim_s = True, 0.0
         while True:
             young, before = gc.get_count()[0], young
-            pause_s = LOOK_S if abs(young - before) >= YOUNG // 10 else max(LOOK_S, QUIET_S)
+            busy, was_busy = abs(young - before) >= YOUNG // 10, busy
+            if was_busy and not busy and time.monotonic() >= trim_s:
+                give_back()
+                trim_s = time.monotonic() + TRIM_EVERY_S
+            pause_s = LOOK_S if busy else max(LOOK_S, QUIET_S)
             wake_s = time.monotonic() + pause_s
             await asyncio.sleep(pause_s)
             now_s = time.monotonic()
@@ -74,3 +82,6 @@ class IdleCollector:
             gc.collect(generation)
             if generation == 2:
                 full_s = now_s
+                if modules != len(sys.modules):  # what was imported lazily stays, too
+                    modules = len(sys.modules)
+                    gc.freeze()

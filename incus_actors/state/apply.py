@@ -18,6 +18,7 @@ from typing import Final, Protocol
 from msgspec import Struct, field
 from msgspec.structs import replace
 
+from incus_actors import lazy
 from incus_actors.model.features import FeatureBodyError, decode_level
 from incus_actors.model.transaction import Outcome, Statement, Transaction
 from incus_actors.state import wal
@@ -43,7 +44,9 @@ from incus_actors.state.position import (
     read_level,
     read_position,
 )
-from incus_actors.state.whole_hash import whole_hash
+
+with lazy.imports():
+    from incus_actors.state.whole_hash import whole_hash
 
 log = logging.getLogger(__name__)
 
@@ -118,7 +121,7 @@ class Applier:
         self.path = path
         self.supported = supported
         self._connection = sqlite3.connect(
-            path, isolation_level=None, check_same_thread=False, cached_statements=512, timeout=10.0
+            path, isolation_level=None, check_same_thread=False, cached_statements=128, timeout=10.0
         )
         self._doubtful = False  #: whether a rollback may have taken what notes changes
         try:
@@ -185,6 +188,8 @@ class Applier:
                 self._run("ROLLBACK")
             raise
         self.position, self.level = batch.position, batch.level
+        if any(record.kind == SCHEMA for record in records):
+            self._run("PRAGMA shrink_memory")  # a migration has read every table, and most are never read again
         return batch
 
     def _core(self, sql: str, parameters: Sequence[object] = ()) -> sqlite3.Cursor:

@@ -17,10 +17,10 @@ from incus_actors.consensus.core import events as ev
 from incus_actors.consensus.core.messages import Append, Propose, SnapshotChunk
 from incus_actors.consensus.diagnostics.state_mark import StateMark
 
-EVENTS_KEPT = 4096
+EVENTS_KEPT = 1024  #: each takes some 700 bytes
 BYTES_KEPT = 4 << 20  #: of entries in these events; when they are large, fewer events are kept
-MARK_EVERY = 1024
-PATIENCE = 512  #: how many events longer to wait for a quiet moment
+MARK_EVERY = 512
+PATIENCE = 256  #: how many events longer to wait for a quiet moment
 
 
 class Heard(Struct, frozen=True):

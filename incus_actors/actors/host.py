@@ -20,6 +20,7 @@ from typing import Protocol
 from msgspec import Struct, field
 from msgspec.structs import replace
 
+from incus_actors import lazy
 from incus_actors.actors.instances import disks, idmaps
 from incus_actors.consensus.api import Consensus
 from incus_actors.consensus.commit import commit, conflict
@@ -27,15 +28,11 @@ from incus_actors.domain.instance_config import is_true
 from incus_actors.domain.instances import root_disk
 from incus_actors.domain.leases.leases import SHARED
 from incus_actors.domain.members import rfc3339
-from incus_actors.domain.networks import nic_filters, nics
-from incus_actors.domain.networks.nics import NetworkFacts
 from incus_actors.domain.project_rules import restricted
 from incus_actors.drivers.base import IdMapEntry, InstanceSpec, RunStatus, disk_name
 from incus_actors.drivers.commands import in_a_hurry
 from incus_actors.drivers.images.base import ImageStore
 from incus_actors.drivers.instances import InstanceDrivers
-from incus_actors.drivers.lxc import hardware
-from incus_actors.drivers.networks.dnsmasq import Lease
 from incus_actors.drivers.rsync import Wire
 from incus_actors.drivers.storage.base import StorageDriver
 from incus_actors.drivers.storage.generations import Generations
@@ -52,6 +49,12 @@ from incus_actors.state.queries import networks as network_queries
 from incus_actors.state.queries.instances import InstanceRecord, PoolRecord
 from incus_actors.state.queries.projects import DEFAULT_PROJECT, owner_id, owner_of
 from incus_actors.state.queries.projects import project as project_of
+
+with lazy.imports():
+    from incus_actors.domain.networks import nic_filters, nics
+    from incus_actors.domain.networks.nics import NetworkFacts
+    from incus_actors.drivers.lxc import hardware
+    from incus_actors.drivers.networks.dnsmasq import Lease
 
 INSTANCES_PATH = "instances"  #: InstancesSupervisor; its children are InstanceActors, named by row id
 STATES_PATH = "instance-states"

@@ -14,8 +14,10 @@ import resource
 import tempfile
 from pathlib import Path
 
-from incus_actors import logs
+import incus_actors
+from incus_actors import lazy, logs
 from incus_actors.consensus.storage.log_format import AMNESIA_NAME
+from incus_actors.daemon import kept_code
 from incus_actors.daemon.loading import quickly
 from incus_actors.errors import ApiError
 from incus_actors.settings import Settings
@@ -40,6 +42,7 @@ def run(settings: Settings, *, log_level: int) -> int:
     raise_descriptor_limit()
     with quickly():
         from incus_actors.daemon.member import MemberDaemon
+    _keep_code()
 
     marker = settings.database_directory / AMNESIA_NAME
     known = marker.exists()
@@ -56,6 +59,15 @@ def run(settings: Settings, *, log_level: int) -> int:
         log.critical("the disk of %s has failed: what is written there is lost", settings.database_directory)
         code = DISK_FAILED
     return START_ANEW if marker.exists() and not known else code
+
+
+def _keep_code() -> None:
+    try:
+        kept_code.keep(incus_actors)
+    except OSError as problem:
+        log.warning("all modules are imported now, since no copy of them can be kept: %s", problem)
+        for _ in lazy.preload(("incus_actors.",)):
+            pass
 
 
 def raise_descriptor_limit() -> int:

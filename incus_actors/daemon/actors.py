@@ -11,11 +11,10 @@ from typing import Any, NamedTuple
 
 from msgspec.structs import replace
 
-from incus_actors import __version__
+from incus_actors import __version__, lazy
 from incus_actors.actors.cluster.balance import BalanceActor, loads
 from incus_actors.actors.cluster.evacuation import EvacuationActor, Mover
 from incus_actors.actors.cluster.evacuation_messages import EVACUATION_PATH
-from incus_actors.actors.cluster.evacuation_plans import Choose, EvacuationPlans
 from incus_actors.actors.cluster.heartbeat_actor import PATH as HEARTBEAT_PATH
 from incus_actors.actors.cluster.heartbeat_actor import HeartbeatActor, LinkUp, OwnFacts, Tick
 from incus_actors.actors.cluster.leader import PATH as LEADER_PATH
@@ -42,16 +41,13 @@ from incus_actors.actors.instances.copies import SharedPools
 from incus_actors.actors.instances.instances import InstancesSupervisor
 from incus_actors.actors.instances.leases import PATH as LEASES_PATH
 from incus_actors.actors.instances.leases import LeaseActor, LeaseKeeper
-from incus_actors.actors.instances.plans import InstancePlans
-from incus_actors.actors.instances.recovery import Beginnings, RecoveryPlans
 from incus_actors.actors.instances.states import InstanceStatesActor
 from incus_actors.actors.networks.messages import NETWORKS_PATH
 from incus_actors.actors.networks.network import NetworkActor
 from incus_actors.actors.plans.actor import PlansActor
-from incus_actors.actors.plans.kinds import Kind
+from incus_actors.actors.plans.kinds import Kind, Kinds
 from incus_actors.actors.plans.messages import PLANS_PATH
 from incus_actors.actors.runtime.actor import ChildSpec
-from incus_actors.actors.storage.plans import VolumePlans
 from incus_actors.actors.storage.storage import StorageActor
 from incus_actors.daemon.shared import Shared
 from incus_actors.domain.leases.concerns import Concern
@@ -69,6 +65,12 @@ from incus_actors.state.kept_reader import KeptReader
 from incus_actors.state.queries.cluster import instance_counts
 from incus_actors.state.schema import SCHEMA_VERSION
 from incus_actors.tasks import SETTLE_S, gathered, spawn
+
+with lazy.imports():
+    from incus_actors.actors.cluster.evacuation_plans import Choose, EvacuationPlans
+    from incus_actors.actors.instances.plans import InstancePlans
+    from incus_actors.actors.instances.recovery import Beginnings, RecoveryPlans
+    from incus_actors.actors.storage.plans import VolumePlans
 
 log = logging.getLogger(__name__)
 
@@ -88,7 +90,7 @@ def upper_actors(
     candidates: Callable[[], list[Candidate]],
     mover: Mover,
     choose: Choose,
-    of_services: Iterable[Kind],
+    of_services: Iterable[Callable[[], Iterable[Kind]]],
 ) -> list[ChildSpec]:
     """Return every actor that may restart without the daemon: each is a permanent child of the root. They stop in the
     opposite order. `of_services`: the kinds of plans whose steps are services'."""
@@ -101,13 +103,13 @@ def upper_actors(
     shared.actors.on_trouble = _warns_of_trouble(shared, warnings)
     volumes = MemberVolumes(shared.forwarder)
     protected = _protected(shared, host, warnings, volumes)
-    beginnings = Beginnings(host, shared.actors, protected.copies)
-    kinds = (
-        *InstancePlans(host, shared.actors, beginnings).kinds(),
-        *VolumePlans(host, shared.actors).kinds(),
+    beginnings = lazy.built(Beginnings, host, shared.actors, protected.copies)
+    kinds = Kinds(
         *of_services,
-        *EvacuationPlans(host, shared.actors, candidates, choose).kinds(),
-        *RecoveryPlans(host, shared.actors, beginnings).kinds(),
+        lambda: InstancePlans(host, shared.actors, beginnings).kinds(),
+        lambda: VolumePlans(host, shared.actors).kinds(),
+        lambda: RecoveryPlans(host, shared.actors, beginnings).kinds(),
+        lambda: EvacuationPlans(host, shared.actors, candidates, choose).kinds(),
     )
     leader_tools = LeaderTools(
         consensus=shared.consensus,
@@ -117,7 +119,7 @@ def upper_actors(
         takeover=lambda term: TakeoverActor(host, shared.heartbeats, term, shared.hooks.first),
         balance=lambda term: BalanceActor(host, term, lambda: loads(candidates(), shared.heartbeats, host.member_id())),
     )
-    fetcher = MemberImages(shared.forwarder)
+    fetcher = lazy.built(MemberImages, shared.forwarder)
     specs = [
         ChildSpec("events", lambda: EventRelayActor(relay)),
         shared.hooks.spec(),

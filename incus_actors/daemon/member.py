@@ -13,13 +13,14 @@ import socket
 import time
 from collections.abc import Mapping
 
-from incus_actors import __version__, service_manager
+from incus_actors import __version__, lazy, service_manager
 from incus_actors.actors.instances.instances import StopAll
 from incus_actors.actors.instances.leases import LINGER_S
 from incus_actors.actors.instances.leases import PATH as LEASES_PATH
 from incus_actors.actors.instances.messages import Linger
 from incus_actors.consensus.storage import bootstrap
 from incus_actors.daemon.garbage import IdleCollector
+from incus_actors.daemon.loading import Preloader
 from incus_actors.daemon.metrics_listener import MetricsListener
 from incus_actors.daemon.parts import Parts, build_parts
 from incus_actors.daemon.state_setup import prepare_state, wait_for_state
@@ -42,12 +43,16 @@ from incus_actors.state.schema import SCHEMA_VERSION
 from incus_actors.tasks import report_error, spawn
 from incus_actors.transport.lanes import Lanes
 
+with lazy.imports():
+    from incus_actors.rest.discovery_agent import agent
+
 log = logging.getLogger(__name__)
 
 ADDRESS_KEYS = frozenset(
     {"core.https_address", "cluster.https_address", "core.metrics_address", "core.scripting_address"}
 )
 IDENTITY_TOPICS = frozenset({"members"})
+LEASE_TOPICS = frozenset({"leases", "members"})  #: a snapshot or plain SQL names only the second
 ACCESS_TOPICS = frozenset({"certificates", "projects", "members"})
 
 
@@ -72,6 +77,7 @@ class MemberDaemon:
         self._door: Door | None = None
         self._reloading = asyncio.Lock()
         self._garbage = IdleCollector()
+        self._preloader = Preloader()
 
     async def main(self) -> int:
         """Start, wait, stop; return the exit code. Raises what keeps it from starting."""
@@ -159,6 +165,7 @@ class MemberDaemon:
             spawn(self._feed_watchdog(interval_s), name="watchdog")
         if self._settings.discoverable and not parts.identity.clustered:
             spawn(self._wait_to_be_found(parts), name="discovery")
+        self._preloader.look(parts.database)
         self._garbage.start()
 
     async def _find_database(self) -> str:
@@ -205,8 +212,6 @@ class MemberDaemon:
 
     @staticmethod
     async def _wait_to_be_found(parts: Parts) -> None:
-        from incus_actors.rest.discovery_agent import agent  # zeroconf and all: only where it is wanted
-
         try:
             await agent(parts.gateway).start()
         except ApiError as problem:
@@ -290,6 +295,8 @@ class MemberDaemon:
             parts.identity.refresh()
             self._remember_members()
             parts.limits.look()
+        if topics & LEASE_TOPICS:
+            self._preloader.look(parts.database)
         if topics & ACCESS_TOPICS:
             parts.access.refresh()
             there = names(parts.database)

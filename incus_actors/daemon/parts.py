@@ -12,6 +12,7 @@ from functools import partial
 
 from msgspec import Struct
 
+from incus_actors import lazy
 from incus_actors.actors.host import STORAGE_PATH
 from incus_actors.actors.networks.messages import NETWORKS_PATH, Converge
 from incus_actors.actors.runtime.actor import ChildSpec
@@ -35,7 +36,6 @@ from incus_actors.identity import Identity
 from incus_actors.rest.context import Gateway
 from incus_actors.rest.guests import GuestApi
 from incus_actors.scripting.claims import Claims
-from incus_actors.services.cluster.evacuation import Moves
 from incus_actors.services.instances.guests import GuestService
 from incus_actors.services.registry import Services
 from incus_actors.services.server.config import ServerConfigService
@@ -43,6 +43,9 @@ from incus_actors.services.server.kernel_limits import KernelLimits
 from incus_actors.services.storage.pool_keeper import PoolKeeper, StorageActorPools
 from incus_actors.settings import Settings
 from incus_actors.state.database import Database
+
+with lazy.imports():
+    from incus_actors.services.cluster.evacuation import Moves
 
 log = logging.getLogger(__name__)
 
@@ -104,7 +107,7 @@ def build_parts(
     shared.operations.tokens = cluster.token_operations
     config.mover = cluster.address
     services = build_services(shared, host, keeper, cluster, config)
-    host.guests = guests = GuestApi(host, GuestService(host, services.images))
+    host.guests = guests = GuestApi(host, lazy.built(GuestService, host, services.images))
     journal = RoleJournal()
     changes = Journal(shared.database, begin=shared.consensus.note_changes, catch_up=shared.consensus.read_barrier)
     shared.consensus.subscribe_changes(changes.add)
@@ -139,9 +142,9 @@ def build_parts(
             shared,
             host,
             cluster.members.candidates,
-            Moves(services.instances.moves),
+            lazy.built(Moves, services.instances.moves),
             services.instances.placer.evacuation_target,
-            (*keeper.kinds(), *services.network_changes.kinds()),
+            (keeper.kinds, lambda: services.network_changes.kinds()),  # noqa: PLW0108 - would build it now
         ),
     )
 

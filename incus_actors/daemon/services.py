@@ -8,7 +8,7 @@ from __future__ import annotations
 import random
 import socket
 
-from incus_actors import __version__
+from incus_actors import __version__, lazy
 from incus_actors.actors.host import Host
 from incus_actors.actors.plans.plans import Plans
 from incus_actors.daemon.cluster_hooks import DaemonHooks
@@ -21,27 +21,18 @@ from incus_actors.model.api_extensions import API_EXTENSIONS
 from incus_actors.security import script_keys
 from incus_actors.services.cluster import use_cases as cluster_use_cases
 from incus_actors.services.cluster.acceptance import ServerFacts
-from incus_actors.services.cluster.evacuation import EvacuationService
 from incus_actors.services.cluster.peer_client import PeerClient
 from incus_actors.services.cluster.use_cases import ClusterUseCases
-from incus_actors.services.images.images import ImageService
 from incus_actors.services.instances import use_cases as instance_use_cases
-from incus_actors.services.instances.notes import InstanceNotes
-from incus_actors.services.instances.scriptlet import PlacementScriptlet
 from incus_actors.services.instances.use_cases import InstanceUseCases
 from incus_actors.services.networks import use_cases as network_use_cases
-from incus_actors.services.projects.contents import ProjectContents
 from incus_actors.services.projects.profile_followers import ProfileFollowers
 from incus_actors.services.projects.profiles import ProfileService
-from incus_actors.services.projects.projects import ProjectService
 from incus_actors.services.protection import use_cases as protection_use_cases
 from incus_actors.services.registry import Services
 from incus_actors.services.server.config import ServerConfigService
 from incus_actors.services.server.info import ServerInfoService
-from incus_actors.services.server.metrics import MetricsService
 from incus_actors.services.server.scripting import ScriptingService
-from incus_actors.services.server.sql import SqlService
-from incus_actors.services.server.trust import TrustService
 from incus_actors.services.server.warnings import WarningService
 from incus_actors.services.storage import use_cases as volume_use_cases
 from incus_actors.services.storage.pool_keeper import PoolKeeper
@@ -49,6 +40,17 @@ from incus_actors.services.storage.pools import StoragePoolService
 from incus_actors.state.queries import warnings as warning_queries
 from incus_actors.state.queries.instances import InstanceRecord
 from incus_actors.state.schema import SCHEMA_VERSION
+
+with lazy.imports():
+    from incus_actors.services.cluster.evacuation import EvacuationService
+    from incus_actors.services.images.images import ImageService
+    from incus_actors.services.instances.notes import InstanceNotes
+    from incus_actors.services.instances.scriptlet import PlacementScriptlet
+    from incus_actors.services.projects.contents import ProjectContents
+    from incus_actors.services.projects.projects import ProjectService
+    from incus_actors.services.server.metrics import MetricsService
+    from incus_actors.services.server.sql import SqlService
+    from incus_actors.services.server.trust import TrustService
 
 
 def build_services(
@@ -59,15 +61,15 @@ def build_services(
     lifecycle, online, plans = shared.events.lifecycle, cluster.members.online, Plans(host, shared.actors)
     server = _server(shared, cluster, config)
     instances, images = _instances(shared, host, cluster, config)
-    notes, take_snapshot = InstanceNotes(host, instances.backups), host.on_started
+    notes, take_snapshot = lazy.built(InstanceNotes, host, instances.backups), host.on_started
 
     def started(record: InstanceRecord) -> None:
         take_snapshot(record)
         notes.started(record)
 
     host.on_started = started
-    facts = MemberFacts(shared.forwarder, shared.routing, cluster.members, server)
-    instances.placer.scriptlet = PlacementScriptlet(host, cluster.members, facts)
+    facts = lazy.built(MemberFacts, shared.forwarder, shared.routing, cluster.members, server)
+    instances.placer.scriptlet = lazy.built(PlacementScriptlet, host, cluster.members, facts)
     networks, network_changes, network_acls, network_forwards, network_leases = network_use_cases.build(
         consensus=consensus,
         database=database,
@@ -78,7 +80,8 @@ def build_services(
         rng=random.SystemRandom(),
         lifecycle=lifecycle,
     )
-    storage = StoragePoolService(
+    storage = lazy.built(
+        StoragePoolService,
         consensus=consensus,
         database=database,
         identity=identity,
@@ -87,18 +90,21 @@ def build_services(
         online=online,
         lifecycle=lifecycle,
     )
-    followers = ProfileFollowers(database, shared.actors, online)
+    followers = lazy.built(ProfileFollowers, database, shared.actors, online)
     return Services(
         config=config,
-        profiles=ProfileService(consensus=consensus, database=database, followers=followers, lifecycle=lifecycle),
-        projects=ProjectService(
+        profiles=lazy.built(
+            ProfileService, consensus=consensus, database=database, followers=followers, lifecycle=lifecycle
+        ),
+        projects=lazy.built(
+            ProjectService,
             consensus=consensus,
             database=database,
             lifecycle=lifecycle,
-            contents=ProjectContents(host, network_changes),
+            contents=lazy.built(ProjectContents, host, network_changes),
         ),
         storage=storage,
-        trust=_trust(shared, cluster, config, server),
+        trust=lazy.built(_trust, shared, cluster, config, server),
         warnings=WarningService(consensus=consensus, database=database, lifecycle=lifecycle),
         server=server,
         networks=networks,
@@ -108,13 +114,15 @@ def build_services(
         network_leases=network_leases,
         cluster=cluster,
         members=cluster.members,
-        sql=SqlService(consensus=consensus, database=database, path=lambda: database.path, identity=identity),
-        metrics=_metrics(shared, host),
+        sql=lazy.built(
+            SqlService, consensus=consensus, database=database, path=lambda: database.path, identity=identity
+        ),
+        metrics=lazy.built(_metrics, shared, host),
         instances=instances,
         images=images,
         volumes=_volumes(shared, host, config, instances),
-        evacuation=EvacuationService(host, shared.actors, cluster.members.candidates),
-        scripting=_scripting(shared, cluster, server),
+        evacuation=lazy.built(EvacuationService, host, shared.actors, cluster.members.candidates),
+        scripting=lazy.built(_scripting, shared, cluster, server),
         protection=protection_use_cases.build(host, shared.actors, shared.heartbeats, instances, storage),
     )
 
@@ -201,7 +209,7 @@ def _instances(
         shared.actors,
         cluster.members,
         identity=shared.identity,
-        fetch=MemberVolumes(shared.forwarder),
+        fetch=lazy.built(MemberVolumes, shared.forwarder),
         remotes=shared.remote_images,
         rng=random.SystemRandom(),
         algorithm=lambda: config.value("backups.compression_algorithm"),
@@ -215,7 +223,7 @@ def _volumes(
         host,
         shared.actors,
         shared.identity,
-        MemberVolumes(shared.forwarder),
+        lazy.built(MemberVolumes, shared.forwarder),
         lambda: config.value("backups.compression_algorithm"),
         instances.snapshots.kept,
     )

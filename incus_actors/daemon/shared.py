@@ -10,13 +10,12 @@ import socket
 
 from msgspec import Struct, field
 
+from incus_actors import lazy
 from incus_actors.actors.cluster.heartbeat import HeartbeatTable
 from incus_actors.actors.host import Host
 from incus_actors.actors.runtime.system import ActorSystem
 from incus_actors.consensus.core.types import Limits
 from incus_actors.consensus.runtime import ConsensusRuntime
-from incus_actors.drivers.images.sources import RemoteImages
-from incus_actors.drivers.images.web import Proxies, Web
 from incus_actors.drivers.networks.bridge import NetworkDriver
 from incus_actors.drivers.networks.network_helper import NetworkHelper
 from incus_actors.drivers.registry import Drivers, choose_drivers
@@ -35,6 +34,10 @@ from incus_actors.settings import Settings
 from incus_actors.state.database import Database
 from incus_actors.state.queries.config import global_config
 from incus_actors.transport.lanes import Lanes
+
+with lazy.imports():
+    from incus_actors.drivers.images.sources import RemoteImages
+    from incus_actors.drivers.images.web import Proxies, Web
 
 
 class Shared(Struct):
@@ -84,7 +87,7 @@ def build_shared(settings: Settings) -> Shared:
     network_helper = NetworkHelper()
     actors = ActorSystem(member_id=lambda: identity.member_id)
 
-    web = Web(proxies=lambda: _proxies(database), members=lambda: _own_addresses(routing))
+    web = lazy.built(Web, proxies=lambda: _proxies(database), members=lambda: _own_addresses(routing))
     return Shared(
         settings=settings,
         lanes=lanes,
@@ -109,7 +112,7 @@ def build_shared(settings: Settings) -> Shared:
         ),
         heartbeats=heartbeats,
         cluster_files=cluster_files,
-        remote_images=RemoteImages(web),
+        remote_images=lazy.built(RemoteImages, web),
         web=web,
         hooks=Hooks(actors, lambda: _hooks_elsewhere(heartbeats)),
     )

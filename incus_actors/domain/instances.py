@@ -13,11 +13,14 @@ from typing import Final
 
 from msgspec import Struct
 
+from incus_actors import lazy
 from incus_actors.domain.disk_devices import check_disk, effective, state_bytes
-from incus_actors.domain.networks.nics import Networks, check_names, check_nic
-from incus_actors.domain.proxies import check_proxy, is_nat
 from incus_actors.domain.unix_devices import CHOSEN, check_chosen, check_unix_device
 from incus_actors.errors import BadRequestError, MemberError
+
+with lazy.imports():
+    from incus_actors.domain.networks.nics import Networks, check_names, check_nic
+    from incus_actors.domain.proxies import check_proxy, is_nat
 
 Config = Mapping[str, str]
 Devices = Mapping[str, Mapping[str, str]]

@@ -10,12 +10,15 @@ from typing import Final
 
 from msgspec import Struct
 
+from incus_actors import lazy
 from incus_actors.domain.instances import is_root_disk
 from incus_actors.domain.leases.leases import TARGETS
-from incus_actors.domain.networks.nic_conflicts import ADDRESS_KEYS
 from incus_actors.errors import ForbiddenError, MemberError
 from incus_actors.model.config_values import is_true
 from incus_actors.model.network_values import items, parse_network
+
+with lazy.imports():
+    from incus_actors.domain.networks import nic_conflicts
 
 Config = Mapping[str, str]
 Devices = Mapping[str, Mapping[str, str]]
@@ -227,7 +230,7 @@ def _address_problem(name: str, project: Config, device: Mapping[str, str]) -> s
     own = name != "default" and is_true(project.get("features.networks"))
     if device.get("type") != "nic" or (own and device.get("network")):
         return ""
-    given = next((key for key in ADDRESS_KEYS if device.get(key, "none") not in ("", "none")), "")
+    given = next((key for key in nic_conflicts.ADDRESS_KEYS if device.get(key, "none") not in ("", "none")), "")
     return f'"{given}" in a profile is forbidden on a shared network: set it for the instance itself' if given else ""
 
 

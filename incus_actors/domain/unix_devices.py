@@ -10,9 +10,12 @@ import re
 from collections.abc import Callable, Mapping
 from typing import Final
 
-from incus_actors.domain.proxies import check_id, check_mode
+from incus_actors import lazy
 from incus_actors.errors import BadRequestError
 from incus_actors.model.config_values import RULES, canonical_bool
+
+with lazy.imports():
+    from incus_actors.domain.proxies import check_id, check_mode
 
 MODE_DEFAULT: Final = 0o660
 _OPTIONS: Final = frozenset({"type", "source", "path", "required", "major", "minor", "mode", "uid", "gid"})

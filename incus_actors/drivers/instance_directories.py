@@ -6,8 +6,11 @@ import asyncio
 import os
 import shutil
 
+from incus_actors import lazy
 from incus_actors.drivers.base import InstanceSpec
-from incus_actors.drivers.templates import MARKER, mark
+
+with lazy.imports():
+    from incus_actors.drivers import templates
 
 
 def make_directories(spec: InstanceSpec) -> None:
@@ -19,8 +22,8 @@ def make_directories(spec: InstanceSpec) -> None:
 def rename_directories(spec: InstanceSpec, new: InstanceSpec) -> None:
     """Bring them to where `new` has them, and note in the volume that its templates are to be filled in again. A new instance's still are."""
     volume = new.volume_dir if new.volume_dir.is_dir() else spec.volume_dir
-    if not os.path.lexists(volume / MARKER):
-        mark(volume, "rename")
+    if not os.path.lexists(volume / templates.MARKER):
+        templates.mark(volume, "rename")
     for old, target in ((spec.instance_dir, new.instance_dir), (spec.log_dir, new.log_dir)):
         if old.exists() and not target.exists():
             target.parent.mkdir(parents=True, exist_ok=True)

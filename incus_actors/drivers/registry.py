@@ -10,6 +10,7 @@ from pathlib import Path
 
 from msgspec import Struct, field
 
+from incus_actors import lazy
 from incus_actors.drivers import commands
 from incus_actors.drivers.base import Availability, InstanceDriver
 from incus_actors.drivers.images.files import ImageFileStore
@@ -22,6 +23,11 @@ from incus_actors.drivers.storage.base import StorageDriver
 from incus_actors.drivers.storage.btrfs.driver import BtrfsStorage
 from incus_actors.drivers.storage.dir import DirStorage
 from incus_actors.errors import MemberError
+
+with lazy.imports():
+    from incus_actors.drivers.process.driver import ProcessDriver
+    from incus_actors.drivers.storage.lvm.driver import LvmStorage
+    from incus_actors.drivers.storage.zfs.driver import ZfsStorage
 
 
 class Drivers(Struct, frozen=True):
@@ -44,8 +50,6 @@ def choose_drivers(directory: Path, *, instance_driver: str = "", helper: Networ
     containers: InstanceDriver = lxc
     reasons = {"lxc": lxc.availability()}
     if instance_driver == "process" or not reasons["lxc"].available:
-        from incus_actors.drivers.process.driver import ProcessDriver  # loaded where it is used
-
         containers = ProcessDriver(directory)
         reasons["process"] = containers.availability()
     if instance_driver and instance_driver not in reasons:
@@ -76,11 +80,7 @@ def _storage_drivers(directory: Path) -> dict[str, StorageDriver]:
     """Return the drivers of pools that may work here: most machines have neither ZFS nor LVM, and then load neither."""
     found: dict[str, StorageDriver] = {"dir": DirStorage(directory), "btrfs": BtrfsStorage(directory)}
     if commands.which("zfs"):
-        from incus_actors.drivers.storage.zfs.driver import ZfsStorage
-
         found["zfs"] = ZfsStorage(directory)
     if commands.which("lvm"):
-        from incus_actors.drivers.storage.lvm.driver import LvmStorage
-
         found["lvm"] = LvmStorage(directory)
     return found

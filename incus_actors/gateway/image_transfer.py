@@ -17,11 +17,14 @@ from typing import TYPE_CHECKING
 
 from aiohttp import web
 
+from incus_actors import lazy
 from incus_actors.actors.images.images import IncomingImage
-from incus_actors.drivers.images import dialing
 from incus_actors.drivers.images.pulled import Download, Line, Pulled
 from incus_actors.errors import BadRequestError, MemberError
 from incus_actors.gateway.forwarding import is_accepted
+
+with lazy.imports():
+    from incus_actors.drivers.images import dialing
 
 if TYPE_CHECKING:
     from incus_actors.drivers.images.base import ImageFiles

@@ -11,11 +11,14 @@ from typing import TYPE_CHECKING, Any, Literal
 from aiohttp import web
 from msgspec import Struct, field
 
-from incus_actors.drivers.images.web import Web
+from incus_actors import lazy
 from incus_actors.gateway.access import Access, caller_of
-from incus_actors.gateway.migrations import Migrations
 from incus_actors.gateway.trust_refresh import TrustRefresh
 from incus_actors.model.caller import Caller
+
+with lazy.imports():
+    from incus_actors.drivers.images.web import Web
+    from incus_actors.gateway.migrations import Migrations
 
 if TYPE_CHECKING:
     from incus_actors.consensus.api import Consensus
@@ -59,7 +62,7 @@ class Gateway(Struct):
     lane_counters: Callable[[], dict[str, dict[str, int]]] = dict
     phase: Phase = "starting"
     trust: TrustRefresh = field(default_factory=TrustRefresh)
-    web: Web = field(default_factory=Web)  #: the way to other servers
+    web: Web = field(default_factory=lambda: lazy.built(Web))  #: the way to other servers
     hooks: Hooks | None = None  #: scripts that are asked before something happens
     discovery: DiscoveryAgent | None = None  #: while this server waits to be joined (rest/discovery_agent.py)
 

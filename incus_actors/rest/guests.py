@@ -18,6 +18,7 @@ from urllib.parse import unquote
 import msgspec
 from aiohttp import WSMsgType, web
 
+from incus_actors import lazy
 from incus_actors.drivers.base import DriverError
 from incus_actors.drivers.guest_sockets import GuestSockets
 from incus_actors.drivers.images.base import ImageFiles
@@ -25,11 +26,13 @@ from incus_actors.errors import ApiError, BadRequestError, NotFoundError
 from incus_actors.gateway.events import timestamp
 from incus_actors.gateway.image_transfer import write_file
 from incus_actors.gateway.turnstile import Turnstile
-from incus_actors.gateway.websockets import keepalive
 from incus_actors.rest.pacing import Pace, PacedSocket
 from incus_actors.rest.routes.images.image_routes import export_split
 from incus_actors.services.instances.guests import GuestService, Known, known
 from incus_actors.tasks import spawn
+
+with lazy.imports():
+    from incus_actors.gateway.websockets import keepalive
 
 if TYPE_CHECKING:
     import socket

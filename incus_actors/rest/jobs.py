@@ -6,22 +6,27 @@ Owns the way from services.jobs to operations. Called by handlers with what a se
 from __future__ import annotations
 
 import asyncio
-from typing import TypeAlias
 
 from aiohttp import web
 
+from incus_actors import lazy
 from incus_actors.gateway.operations import Operation, OperationReport, Run
-from incus_actors.gateway.terminals import execute, show
 from incus_actors.rest.context import caller, gateway
 from incus_actors.rest.http import accepted, project_of
-from incus_actors.services.instances.access import Console
-from incus_actors.services.instances.exec import Command
 from incus_actors.services.jobs import Job, Task, Token, Transfer
 
-Work: TypeAlias = Job | Task | Token | Transfer | Command | Console
+with lazy.imports():
+    from incus_actors.gateway.terminals import execute, show
+    from incus_actors.services.instances.access import Console
+    from incus_actors.services.instances.exec import Command
 
 
-def begin(request: web.Request, work: Work | web.StreamResponse, *, of_server: bool = False) -> web.StreamResponse:
+def begin(
+    request: web.Request,
+    work: Job | Task | Token | Transfer | Command | Console | web.StreamResponse,
+    *,
+    of_server: bool = False,
+) -> web.StreamResponse:
     """Return 202 with the operation that does `work`; what another member has answered is the answer. `of_server`: it belongs to no
     project, and is shown in each."""
     if isinstance(work, web.StreamResponse):
@@ -29,14 +34,16 @@ def begin(request: web.Request, work: Work | web.StreamResponse, *, of_server: b
     return accepted(start(request, work, None if of_server else project_of(request)))
 
 
-def start(request: web.Request, work: Work, project: str | None) -> Operation:
+def start(
+    request: web.Request, work: Job | Task | Token | Transfer | Command | Console, project: str | None
+) -> Operation:
     """Return the operation that does `work`."""
     operations, requestor = gateway(request).operations, caller(request)
     if isinstance(work, Transfer):
         return gateway(request).migrations.begin(work, project=project, caller=requestor)
-    if isinstance(work, Command):
-        return execute(operations, work, project=project, caller=requestor)
-    if isinstance(work, Console):
+    if not isinstance(work, Job | Task | Token):
+        if isinstance(work, Command):
+            return execute(operations, work, project=project, caller=requestor)
         return show(operations, work, project=project, caller=requestor)
     if isinstance(work, Token):
         valid_s = work.valid_s

@@ -13,11 +13,14 @@ from pathlib import Path
 
 from aiohttp import web
 
+from incus_actors import lazy
 from incus_actors.errors import NotFoundError
 from incus_actors.gateway.image_transfer import write_file
-from incus_actors.gateway.websockets import accept_websocket
 from incus_actors.gateway.wires import WebSocketWire
 from incus_actors.memory import streaming
+
+with lazy.imports():
+    from incus_actors.gateway.websockets import accept_websocket
 
 BYTES = "application/octet-stream"
 CHUNK_BYTES = 256 << 10  #: of what comes in

@@ -15,7 +15,7 @@ from typing import Final
 
 import msgspec
 
-from incus_actors.client.windows import Incoming, Window
+from incus_actors import lazy
 from incus_actors.client.wire import (
     CHUNK_BYTES,
     HOOK,
@@ -39,11 +39,14 @@ from incus_actors.client.wire import (
 from incus_actors.errors import ApiError
 from incus_actors.model.caller import Caller
 from incus_actors.rest import calls
-from incus_actors.scripting.answering import converse, hook_of
 from incus_actors.scripting.house import House
 from incus_actors.scripting.shares import TENANT_CALLS_MAX, TENANT_WATCHES_MAX, Share
 from incus_actors.scripting.view import View
 from incus_actors.tasks import spawn
+
+with lazy.imports():
+    from incus_actors.client.windows import Incoming, Window
+    from incus_actors.scripting.answering import converse, hook_of
 
 _log = logging.getLogger(__name__)
 

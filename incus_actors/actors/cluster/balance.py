@@ -14,8 +14,8 @@ from typing import Final, TypeAlias
 
 from msgspec.structs import replace
 
+from incus_actors import lazy
 from incus_actors.actors.cluster.evacuation_messages import EVACUATION_PATH, WeighInstances
-from incus_actors.actors.cluster.evacuation_plans import BALANCE, evacuee
 from incus_actors.actors.cluster.heartbeat import HeartbeatTable
 from incus_actors.actors.cluster.host_facts import read_host_facts
 from incus_actors.actors.host import Host
@@ -35,6 +35,9 @@ from incus_actors.state.transactions import instances as instance_transactions
 from incus_actors.state.transactions import plans as transactions
 from incus_actors.state.transactions.plans import NewPlan
 from incus_actors.tasks import SETTLE_S
+
+with lazy.imports():
+    from incus_actors.actors.cluster import evacuation_plans
 
 _log = logging.getLogger(__name__)
 
@@ -109,7 +112,11 @@ class BalanceActor(Actor):
         used = await self.context.system.ref(EVACUATION_PATH, source).ask(WeighInstances(), deadline_s=WEIGH_S)
         weights = {int(instance_id): (float(cores), int(memory)) for instance_id, cores, memory in used}
         records = self._movable(source, settings)
-        guests = [Guest(evacuee(self._host, one), *weights[one.id]) for one in records.values() if one.id in weights]
+        guests = [
+            Guest(evacuation_plans.evacuee(self._host, one), *weights[one.id])
+            for one in records.values()
+            if one.id in weights
+        ]
         pools = queries.usable_pools(self._host.database(), [server.candidate.member_id for server in servers])
         found = moves(servers, source, guests, pools, settings)
         if found:
@@ -136,7 +143,7 @@ class BalanceActor(Actor):
             )
         rests = [instance_transactions.set_keys(move.instance_id, source, last_move) for move in found]
         details = {str(move.instance_id): str(move.target) for move in found}
-        new = NewPlan(BALANCE, "member", source, None, "", "", self._host.now(), details)
+        new = NewPlan(evacuation_plans.BALANCE, "member", source, None, "", "", self._host.now(), details)
         try:
             begun = replace(transactions.begin(new, joined(*rests)), fence_term=self._term)
             await commit_if_current(self._host.consensus(), begun)

@@ -13,8 +13,8 @@ from typing import Final
 
 from msgspec.structs import replace
 
+from incus_actors import lazy
 from incus_actors.actors.cluster.evacuation import ORIGIN
-from incus_actors.actors.cluster.evacuation_plans import BALANCE
 from incus_actors.actors.cluster.heartbeat import HeartbeatTable
 from incus_actors.actors.host import Host
 from incus_actors.actors.runtime.actor import Actor
@@ -29,6 +29,9 @@ from incus_actors.state.queries.instances import InstanceRecord
 from incus_actors.state.transactions import instances as instance_transactions
 from incus_actors.state.transactions import plans as transactions
 from incus_actors.state.transactions.plans import NewPlan
+
+with lazy.imports():
+    from incus_actors.actors.cluster import evacuation_plans
 
 _log = logging.getLogger(__name__)
 
@@ -106,7 +109,7 @@ class FailbackActor(Actor):
         if plans.about(self._host.database(), "member", source) is not None:
             return
         details = {str(record.id): str(home) for record, home in found}
-        new = NewPlan(BALANCE, "member", source, None, "", "", self._host.now(), details)
+        new = NewPlan(evacuation_plans.BALANCE, "member", source, None, "", "", self._host.now(), details)
         try:
             begun = replace(transactions.begin(new), fence_term=self._term)
             if await commit_if_current(self._host.consensus(), begun):

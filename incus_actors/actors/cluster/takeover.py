@@ -15,6 +15,7 @@ from typing import Final, TypeAlias
 
 from msgspec.structs import replace
 
+from incus_actors import lazy
 from incus_actors.actors.cluster import failback
 from incus_actors.actors.cluster.heartbeat import HeartbeatTable
 from incus_actors.actors.cluster.host_facts import read_host_facts
@@ -23,7 +24,6 @@ from incus_actors.actors.copies.messages import Newest
 from incus_actors.actors.copies.placement import NAME, CopyPlacementActor
 from incus_actors.actors.host import Host
 from incus_actors.actors.instances.lease_rows import LeaseRows
-from incus_actors.actors.instances.recovery import RECOVER, begin_elsewhere
 from incus_actors.actors.runtime.actor import Actor, ChildSpec
 from incus_actors.clock import raw_ms
 from incus_actors.consensus.api import ConsensusStatus
@@ -57,6 +57,9 @@ from incus_actors.state.reader import Reader
 from incus_actors.state.transactions import leases as transactions
 from incus_actors.state.transactions import members as member_transactions
 from incus_actors.state.transactions import plans as plan_transactions
+
+with lazy.imports():
+    from incus_actors.actors.instances import recovery
 
 _log = logging.getLogger(__name__)
 
@@ -280,14 +283,16 @@ class TakeoverActor(Actor):
         known = self._attached.pop(instance_id, None)  # None: it was to go to another member a moment ago
         volumes = going(self._host.database(), instance_id, target) if known is None else known.going(target)
         given = transactions.give_of_lost(instance_id, owner, target, action.epoch, action.losses, self._term, volumes)
-        if await self._commit(begin_elsewhere(instance_id, target, self._name(owner), self._host.now(), given)):
+        if await self._commit(
+            recovery.begin_elsewhere(instance_id, target, self._name(owner), self._host.now(), given)
+        ):
             _log.warning("instance %d goes from %s to %s", instance_id, self._name(owner), self._name(target))
 
     async def _interrupted(self, instance_id: int, owner: int) -> bool:
         """End what the lost member was doing with the instance, also what was left of its own beginning there; others who wait for that take
         their part back. Return whether there was anything: then it is given away when that has been seen."""
         plan = plans.about(self._host.database(), "instance", instance_id)
-        if plan is None or (plan.kind == RECOVER and plan.node_id != owner):  # that one is its next beginning
+        if plan is None or (plan.kind == recovery.RECOVER and plan.node_id != owner):  # that one is its next beginning
             return False
         _log.warning("plan %d (%s) ends with its member", plan.id, plan.kind)
         await self._commit(plan_transactions.end(replace(plan, operation=""), term=self._term))

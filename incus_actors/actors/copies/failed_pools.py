@@ -12,10 +12,10 @@ from collections.abc import Mapping
 from pathlib import Path
 from typing import Final
 
+from incus_actors import lazy
 from incus_actors.actors.cluster.takeover import takeover_candidates
 from incus_actors.actors.copies.sender import CopySender
 from incus_actors.actors.host import Host
-from incus_actors.actors.instances.recovery import ABANDON, FROM, TO
 from incus_actors.actors.plans.plans import Plans
 from incus_actors.actors.runtime.system import ActorSystem
 from incus_actors.domain.leases.takeover import rehearse
@@ -25,6 +25,9 @@ from incus_actors.errors import ApiError
 from incus_actors.model.features import FAILED_DISKS_ARE_LEFT
 from incus_actors.state.queries import leases
 from incus_actors.state.transactions import instances as transactions
+
+with lazy.imports():
+    from incus_actors.actors.instances import recovery
 
 _log = logging.getLogger(__name__)
 
@@ -64,7 +67,9 @@ def _successors(host: Host, sender: CopySender, failed: Mapping[int, Path]) -> d
 async def _abandon(host: Host, system: ActorSystem, instance_id: int, target: int) -> None:
     plans = Plans(host, system)
     try:
-        with plans.new(ABANDON, instance_id, {FROM: host.location(), TO: str(target)}) as plan:
+        with plans.new(
+            recovery.ABANDON, instance_id, {recovery.FROM: host.location(), recovery.TO: str(target)}
+        ) as plan:
             await plans.begin(plan, transactions.still_here(instance_id, host.member_id()))
             await plans.run(plan)
     except ApiError as error:  # the next look finds it again

@@ -12,8 +12,8 @@ from typing import Final
 
 from msgspec import Struct, field
 
+from incus_actors import lazy
 from incus_actors.actors.instances.messages import StandStill
-from incus_actors.actors.instances.snapshot_plans import ask_instance
 from incus_actors.actors.runtime.system import ActorSystem
 from incus_actors.domain.generations import Chain, snapshot_name
 from incus_actors.domain.leases.settings import AIM_MS
@@ -23,6 +23,9 @@ from incus_actors.drivers.storage.specs import PoolSpec, VolumeSpec
 from incus_actors.drivers.storage.volume_frames import Head, pack
 from incus_actors.state.queries.instance_snapshots import InstanceSnapshotRow
 from incus_actors.state.queries.instances import InstanceRecord
+
+with lazy.imports():
+    from incus_actors.actors.instances.snapshot_plans import ask_instance
 
 LITTLE_BYTES: Final = 1024  #: no more than signs of life
 

@@ -15,14 +15,13 @@ from typing import Final
 
 from msgspec.structs import replace
 
+from incus_actors import lazy
 from incus_actors.actors.cluster.heartbeat import HeartbeatTable
 from incus_actors.actors.copies.views import wanted_copies
 from incus_actors.actors.host import Host
 from incus_actors.actors.instances.copies import CONCERNED, allowed_members, attached_volumes, mode, tied
-from incus_actors.actors.instances.moves import MEMBER, MOVE
 from incus_actors.actors.runtime.actor import Actor
 from incus_actors.consensus.commit import commit_if_current
-from incus_actors.domain.copy_placement import AddCopy, Change, CopyCandidate, Protected, changes
 from incus_actors.domain.instance_config import is_true
 from incus_actors.domain.leases.flapping import Flapping
 from incus_actors.domain.leases.leases import AUTO, COPY, MODE, OFF, SHARED, TARGETS
@@ -37,6 +36,10 @@ from incus_actors.state.queries.storage import members_with
 from incus_actors.state.reader import Reader
 from incus_actors.state.transactions import leases as transactions
 from incus_actors.state.transactions.plans import TOPIC as PLANS
+
+with lazy.imports():
+    from incus_actors.actors.instances import moves as move_plans
+    from incus_actors.domain.copy_placement import AddCopy, Change, CopyCandidate, Protected, changes
 
 _log = logging.getLogger(__name__)
 
@@ -135,9 +138,9 @@ class CopyPlacementActor(Actor):
         allowed_of = cache(partial(allowed_members, snapshot))
         server, volumes = config.global_config(snapshot), attached_volumes(snapshot, self._host.storage)
         moves = {
-            plan.subject_id: number_or(plan.details.get(MEMBER, ""))
+            plan.subject_id: number_or(plan.details.get(move_plans.MEMBER, ""))
             for plan in plans.plans(snapshot)
-            if plan.kind == MOVE
+            if plan.kind == move_plans.MOVE
         }
         for record in queries.all_of(snapshot):
             asked = mode(record, server)

@@ -15,6 +15,7 @@ from datetime import UTC, datetime
 
 import msgspec
 
+from incus_actors import lazy
 from incus_actors.actors.host import IMAGES_PATH, Host
 from incus_actors.actors.images.images import Reconcile
 from incus_actors.actors.runtime.actor import Actor, Later
@@ -24,7 +25,6 @@ from incus_actors.consensus.commit import DuplicateError, TransactionConflictErr
 from incus_actors.domain.members import rfc3339
 from incus_actors.domain.project_rules import characters
 from incus_actors.drivers.images.base import ImageFiles, ImageMetadata, OtherImageError
-from incus_actors.drivers.images.sources import Offer, RemoteImages
 from incus_actors.errors import ApiError, ConflictError, MemberError, NotFoundError, OutcomeUnknownError
 from incus_actors.model.architectures import number_of
 from incus_actors.model.images import Image, ImageOrigin
@@ -34,6 +34,9 @@ from incus_actors.state.queries.projects import owner_id
 from incus_actors.state.transactions import images as transactions
 from incus_actors.state.transactions.images import NewImage, NewSource
 from incus_actors.tasks import spawn
+
+with lazy.imports():
+    from incus_actors.drivers.images.sources import Offer, RemoteImages
 
 _log = logging.getLogger(__name__)
 

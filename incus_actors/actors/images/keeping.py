@@ -12,18 +12,21 @@ from datetime import UTC, datetime, timedelta
 
 import msgspec
 
+from incus_actors import lazy
 from incus_actors.actors.host import Host
 from incus_actors.actors.images.downloads import DOWNLOADS_PATH, FETCH_S, Obtain, Told, Wish
 from incus_actors.actors.runtime.actor import Actor
 from incus_actors.actors.runtime.system import ActorSystem
 from incus_actors.consensus.commit import commit_if_current
-from incus_actors.drivers.images.sources import RemoteImages
 from incus_actors.errors import UNREADABLE, ApiError
 from incus_actors.model.images import ImageOrigin, ImageUpdateSource
 from incus_actors.state.queries import images as queries
 from incus_actors.state.queries.certificates import open_to_limited
 from incus_actors.state.queries.images import ImageRecord
 from incus_actors.state.transactions import images as transactions
+
+with lazy.imports():
+    from incus_actors.drivers.images.sources import RemoteImages
 
 _log = logging.getLogger(__name__)
 

@@ -14,17 +14,16 @@ from typing import Final
 
 import msgspec
 
+from incus_actors import lazy
 from incus_actors.actors.host import STORAGE_PATH, Host, pool_spec, volume_config
 from incus_actors.actors.instances import disks, live
 from incus_actors.actors.instances.copies import without_volumes
-from incus_actors.actors.instances.departures import TELLS
 from incus_actors.actors.instances.kept_backups import TakeBackups, take_in
 from incus_actors.actors.instances.live import Live, OpenSocket
 from incus_actors.actors.plans.plans import Plans
 from incus_actors.actors.runtime.actor import Actor, Later
 from incus_actors.actors.runtime.messages import remote_message
 from incus_actors.actors.storage.messages import ReceiveVolume
-from incus_actors.actors.storage.plans import finish_leftovers
 from incus_actors.consensus.commit import DuplicateError
 from incus_actors.domain.instances import root_disk
 from incus_actors.drivers.storage.base import CHANGES, ROUND
@@ -38,6 +37,10 @@ from incus_actors.state.transactions import volumes as transactions
 from incus_actors.state.transactions.plans import TOPIC
 from incus_actors.state.transactions.volumes import NewVolume
 from incus_actors.tasks import spawn
+
+with lazy.imports():
+    from incus_actors.actors.instances import departures
+    from incus_actors.actors.storage.plans import finish_leftovers
 
 _log = logging.getLogger(__name__)
 
@@ -303,7 +306,7 @@ class ArrivalsActor(Actor):
     @asynccontextmanager
     async def _open(self, message: Arrive, volume: VolumeSpec) -> AsyncIterator[AsyncIterator[bytes]]:
         driver = self._host.storage[volume.pool.driver]
-        forms = (*driver.stream_formats, *((CHANGES,) if driver.takes_changes else ()), TELLS)
+        forms = (*driver.stream_formats, *((CHANGES,) if driver.takes_changes else ()), departures.TELLS)
         if message.member_id != self._host.member_id():
             async with self._fetch(message.member_id, message.departure, forms) as chunks:
                 yield chunks

@@ -11,6 +11,7 @@ import weakref
 from collections.abc import Awaitable, Callable, Mapping
 from typing import Final, Protocol
 
+from incus_actors import lazy
 from incus_actors.actors.host import STORAGE_PATH, Host
 from incus_actors.actors.runtime.system import ActorSystem
 from incus_actors.actors.storage.messages import ActivateVolume
@@ -20,7 +21,6 @@ from incus_actors.domain.instances import is_root_disk
 from incus_actors.domain.leases.leases import AUTO, MODE, OFF, SHARED
 from incus_actors.domain.leases.settings import heals
 from incus_actors.domain.project_rules import allowed_groups
-from incus_actors.drivers.networks import links
 from incus_actors.drivers.storage.base import StorageDriver
 from incus_actors.drivers.storage.pool_threads import on_pool
 from incus_actors.errors import MemberError
@@ -30,6 +30,9 @@ from incus_actors.state.queries.attached import Attached, AttachedVolumes
 from incus_actors.state.queries.instances import InstanceRecord
 from incus_actors.state.queries.storage import heirs
 from incus_actors.state.reader import Reader
+
+with lazy.imports():
+    from incus_actors.drivers.networks import links
 
 TARGETS: Final = 3
 WORK_S: Final = 600.0

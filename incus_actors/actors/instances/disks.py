@@ -12,13 +12,12 @@ from collections.abc import AsyncGenerator, Mapping
 from pathlib import Path, PurePosixPath
 from typing import TYPE_CHECKING
 
+from incus_actors import lazy
 from incus_actors.domain.disk_devices import DRIVES, is_required
 from incus_actors.domain.instance_config import is_true
 from incus_actors.domain.instances import check_each_device, is_root_disk
-from incus_actors.domain.networks.nics import check_names
 from incus_actors.domain.project_rules import disk_root
 from incus_actors.drivers.base import DriverError
-from incus_actors.drivers.lxc.disks import is_there
 from incus_actors.drivers.storage.sizes import disk_usage
 from incus_actors.drivers.storage.specs import PoolSpec, VolumeSpec
 from incus_actors.errors import ApiError, BadRequestError, MemberError, NotFoundError
@@ -27,6 +26,10 @@ from incus_actors.state.queries import projects as project_queries
 from incus_actors.state.queries import volumes as queries
 from incus_actors.state.queries.projects import owner_id
 from incus_actors.state.queries.volumes import VolumeRow
+
+with lazy.imports():
+    from incus_actors.domain.networks.nics import check_names
+    from incus_actors.drivers.lxc.disks import is_there
 
 if TYPE_CHECKING:
     from incus_actors.actors.host import Host

@@ -10,13 +10,16 @@ import json
 from collections.abc import Iterable, Mapping
 from typing import TYPE_CHECKING, Any
 
-from incus_actors.domain import idmaps
-from incus_actors.domain.idmaps import Range
+from incus_actors import lazy
 from incus_actors.domain.instances import idmap_json
 from incus_actors.drivers.base import IdMapEntry
 from incus_actors.drivers.idmap import default_idmap
 from incus_actors.model.config_values import is_true
 from incus_actors.state.queries import instances as queries
+
+with lazy.imports():
+    from incus_actors.domain import idmaps
+    from incus_actors.domain.idmaps import Range
 
 if TYPE_CHECKING:
     from incus_actors.actors.host import Host

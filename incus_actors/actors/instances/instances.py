@@ -16,9 +16,9 @@ from typing import Any
 
 import msgspec
 
+from incus_actors import lazy
 from incus_actors.actors.host import Host
 from incus_actors.actors.instances.host_stop import stop_for_host
-from incus_actors.actors.instances.instance import InstanceActor
 from incus_actors.actors.instances.messages import (
     FOLLOW_S,
     ActorFor,
@@ -51,6 +51,9 @@ from incus_actors.state.queries.instances import InstanceRecord
 from incus_actors.state.transactions import instances as transactions
 from incus_actors.state.transactions.plans import TOPIC as PLANS
 from incus_actors.tasks import gather_in_turns
+
+with lazy.imports():
+    from incus_actors.actors.instances.instance import InstanceActor
 
 _log = logging.getLogger(__name__)
 

@@ -16,8 +16,9 @@ from typing import Any, Final, TypeVar
 
 import msgspec
 
+from incus_actors import lazy
 from incus_actors.actors.host import STORAGE_PATH, Host
-from incus_actors.actors.instances import disks, nics
+from incus_actors.actors.instances import disks
 from incus_actors.actors.runtime.system import ActorSystem
 from incus_actors.actors.storage.messages import ActivateVolume
 from incus_actors.domain.instance_config import is_true
@@ -27,6 +28,9 @@ from incus_actors.drivers.rsync import Wire
 from incus_actors.errors import MemberError
 from incus_actors.state.queries.instances import InstanceRecord
 from incus_actors.tasks import spawn
+
+with lazy.imports():
+    from incus_actors.actors.instances import nics
 
 T = TypeVar("T")
 

@@ -15,9 +15,9 @@ from typing import Any
 import msgspec
 from msgspec.structs import replace
 
+from incus_actors import lazy
 from incus_actors.actors.host import Host
 from incus_actors.actors.instances import disks
-from incus_actors.actors.networks.specs import nics_on
 from incus_actors.actors.runtime.actor import Actor, Later
 from incus_actors.actors.runtime.messages import remote_message
 from incus_actors.actors.runtime.parts import first_part
@@ -30,6 +30,9 @@ from incus_actors.model.network_values import parse_address, subnet_of
 from incus_actors.state.queries import instances as queries
 from incus_actors.state.queries.instances import InstanceRecord
 from incus_actors.tasks import let_others
+
+with lazy.imports():
+    from incus_actors.actors.networks.specs import nics_on
 
 _log = logging.getLogger(__name__)
 

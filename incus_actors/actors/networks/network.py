@@ -15,17 +15,14 @@ from typing import Any, Final
 
 from msgspec.structs import replace
 
+from incus_actors import lazy
 from incus_actors.actors.host import Host
-from incus_actors.actors.networks.dnsmasq import DnsmasqActor
 from incus_actors.actors.networks.messages import ApplyNetwork, CollectLeases, Converge, NicsReady, Serve
 from incus_actors.actors.networks.rollback import Rollback
-from incus_actors.actors.networks.specs import network_spec, nics_on
 from incus_actors.actors.runtime.actor import Actor, ChildSpec, Later
 from incus_actors.domain.networks.acls import KEY
-from incus_actors.domain.networks.networks import check_interfaces
 from incus_actors.drivers.base import DriverError
 from incus_actors.drivers.networks.bridge import NetworkDriver, NetworkSpec
-from incus_actors.drivers.networks.links import look
 from incus_actors.errors import UNREADABLE, ApiError, ConflictError, MemberError, UnavailableError
 from incus_actors.model.shares import ShareState
 from incus_actors.model.transaction import Transaction
@@ -37,6 +34,12 @@ from incus_actors.state.queries.instances import InstanceRecord
 from incus_actors.state.queries.networks import NetworkRow
 from incus_actors.state.transactions import networks as transactions
 from incus_actors.tasks import let_others
+
+with lazy.imports():
+    from incus_actors.actors.networks.dnsmasq import DnsmasqActor
+    from incus_actors.actors.networks.specs import network_spec, nics_on
+    from incus_actors.domain.networks.networks import check_interfaces
+    from incus_actors.drivers.networks.links import look
 
 _log = logging.getLogger(__name__)
 

@@ -13,14 +13,17 @@ from typing import Final
 
 from msgspec.structs import replace
 
+from incus_actors import lazy
 from incus_actors.actors.host import Host
-from incus_actors.domain.networks.networks import check_interfaces
 from incus_actors.drivers.networks.bridge import NetworkDriver, NetworkSpec
 from incus_actors.errors import BadRequestError, MemberError, UnavailableError
-from incus_actors.model import network_keys
 from incus_actors.model.transaction import Transaction
 from incus_actors.state.queries.networks import NetworkRow
 from incus_actors.state.transactions import networks as transactions
+
+with lazy.imports():
+    from incus_actors.domain.networks.networks import check_interfaces
+    from incus_actors.model import network_keys
 
 _log = logging.getLogger(__name__)
 

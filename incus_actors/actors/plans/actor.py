@@ -71,7 +71,7 @@ class PlansActor(Actor):
 
     def __init__(self, host: Host, kinds: Iterable[Kind], *, term: int | None = None) -> None:
         self._host = host
-        self._kinds = {kind.name: kind for kind in kinds}
+        self._kinds = kinds
         self._term = term
         self._busy: dict[int, asyncio.Event] = {}  #: plans that we are at; set when we have stopped
         self._running: dict[str, _Run] = {}  #: those that somebody waits for, by claim
@@ -120,6 +120,9 @@ class PlansActor(Actor):
             case _:
                 return self.unhandled(message)
 
+    def _kind(self, name: str) -> Kind | None:
+        return next((kind for kind in self._kinds if kind.name == name), None)
+
     # --- what nobody is at ----------------------------------------------------------------------------------
 
     def _look(self) -> None:
@@ -154,7 +157,7 @@ class PlansActor(Actor):
     async def _take_over(self, row: PlanRow, held: asyncio.Event) -> None:
         """Go on with a plan, or undo it. Raises ApiError if that fails; it is tried again then."""
         try:
-            kind = self._kinds.get(row.kind)
+            kind = self._kind(row.kind)
             number = None if kind is None else kind.step_number(row.step)
             if kind is None or number is None:
                 self._strange.add((row.id, row.kind, row.step))
@@ -214,7 +217,9 @@ class PlansActor(Actor):
 
     async def _run(self, order: Run) -> Any:
         plan = order.plan
-        run = _Run(self._kinds[plan.kind], Work(plan, order.given, dict(plan.details)), Position(0), stays=order.stays)
+        kind = self._kind(plan.kind)
+        assert kind is not None, plan.kind
+        run = _Run(kind, Work(plan, order.given, dict(plan.details)), Position(0), stays=order.stays)
         self._running[plan.claim] = run
         held = self._hold(plan.id)
         try:

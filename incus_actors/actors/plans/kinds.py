@@ -5,7 +5,8 @@ Owns the data that one writes to make a kind, and what a step is given. Register
 
 from __future__ import annotations
 
-from collections.abc import Awaitable, Callable
+from collections.abc import Awaitable, Callable, Iterable, Iterator
+from functools import cache
 from typing import Any
 
 from msgspec import Struct, field
@@ -73,3 +74,14 @@ class Kind(Struct, frozen=True):
         if not name:
             return 0
         return next((number for number, step in enumerate(self.steps) if step.name == name), None)
+
+
+class Kinds:
+    """Kinds in groups. A group is made, and its modules are imported, when a search has not ended before it."""
+
+    def __init__(self, *groups: Callable[[], Iterable[Kind]]) -> None:
+        self._groups = [cache(group) for group in groups]
+
+    def __iter__(self) -> Iterator[Kind]:
+        for group in self._groups:
+            yield from group()

@@ -17,6 +17,7 @@ from contextlib import AsyncExitStack, asynccontextmanager
 from pathlib import Path
 from typing import Any
 
+from incus_actors import lazy
 from incus_actors.actors.host import Host, pool_spec
 from incus_actors.actors.runtime.actor import Actor, Later
 from incus_actors.actors.storage import kept_files, open_files
@@ -47,7 +48,6 @@ from incus_actors.actors.storage.messages import (
     VolumeUsage,
 )
 from incus_actors.actors.storage.pool_watch import PoolWatch
-from incus_actors.actors.storage.refresh import refresh, undo_refresh
 from incus_actors.domain.project_rules import restricted
 from incus_actors.drivers.base import DriverError
 from incus_actors.drivers.images.base import ImageFiles
@@ -62,6 +62,9 @@ from incus_actors.state.queries import instances as queries
 from incus_actors.state.queries import projects
 from incus_actors.state.queries import volumes as volume_queries
 from incus_actors.state.transactions import volumes as transactions
+
+with lazy.imports():
+    from incus_actors.actors.storage.refresh import refresh, undo_refresh
 
 _log = logging.getLogger(__name__)
 

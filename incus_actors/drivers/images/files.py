@@ -19,6 +19,7 @@ from pathlib import Path
 
 from msgspec import Struct
 
+from incus_actors import lazy
 from incus_actors.drivers.base import DriverError, Progress
 from incus_actors.drivers.images import archive as image_archive
 from incus_actors.drivers.images.arriving import Arrival
@@ -30,10 +31,12 @@ from incus_actors.drivers.images.base import (
     OtherImageError,
     Source,
 )
-from incus_actors.drivers.images.receiving import Receiver
 from incus_actors.durable import sync_directory
 from incus_actors.errors import ApiError, BadRequestError
 from incus_actors.tasks import spawn
+
+with lazy.imports():
+    from incus_actors.drivers.images.receiving import Receiver
 
 INCOMING = "incoming-"
 _FINGERPRINT = re.compile(r"[0-9a-f]{64}")

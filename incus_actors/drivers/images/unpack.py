@@ -17,6 +17,7 @@ from collections.abc import Awaitable, Callable, Sequence
 from pathlib import Path
 from typing import IO
 
+from incus_actors import lazy
 from incus_actors.drivers.base import DriverError, Progress, ProgressReport
 from incus_actors.drivers.child import Child, helper_argv
 from incus_actors.drivers.commands import Within, program
@@ -24,11 +25,13 @@ from incus_actors.drivers.images.archive import DECOMPRESSORS, DEFAULT_LIMITS, s
 from incus_actors.drivers.images.arriving import Arrival
 from incus_actors.drivers.images.base import ImageFiles
 from incus_actors.drivers.images.files import INCOMING
-from incus_actors.drivers.images.metadata import remove_notes
 from incus_actors.drivers.storage.base import DISK_FILE
 from incus_actors.drivers.storage.pool_threads import listed, on_pool
 from incus_actors.drivers.storage.sizes import check_beside
-from incus_actors.drivers.templates import mark
+
+with lazy.imports():
+    from incus_actors.drivers.images.metadata import remove_notes
+    from incus_actors.drivers.templates import mark
 
 _REPORT_EVERY_S = 0.1
 _BUFFERS_MIB = (

@@ -16,6 +16,7 @@ import signal
 from collections.abc import Sequence
 from pathlib import Path
 
+from incus_actors import lazy
 from incus_actors.drivers import cgroups, idmap
 from incus_actors.drivers.base import (
     STOP_TIMEOUT_DEFAULT_S,
@@ -35,27 +36,30 @@ from incus_actors.drivers.base import (
     StopTimeoutError,
 )
 from incus_actors.drivers.child import helper_argv, run_helper
-from incus_actors.drivers.exec_session import HelperExecSession
 from incus_actors.drivers.file_access import Command, FileHelper, FileHelpers
 from incus_actors.drivers.instance_directories import remove_directories, rename_directories
-from incus_actors.drivers.limits import changed_files, limit_files
-from incus_actors.drivers.lxc import access as lxc_access
-from incus_actors.drivers.lxc import devices as lxc_devices
-from incus_actors.drivers.lxc import disks as lxc_disks
-from incus_actors.drivers.lxc import liblxc, notify, throttles
-from incus_actors.drivers.lxc import nics as lxc_nics
-from incus_actors.drivers.lxc.config import process_limits, validate
+from incus_actors.drivers.lxc import liblxc, notify
 from incus_actors.drivers.lxc.host import LxcHost, find_init, load_modules
 from incus_actors.drivers.lxc.lease_groups import LeaseGroups
 from incus_actors.drivers.lxc.raw import parse_raw
-from incus_actors.drivers.lxc.running import RunningContainer
-from incus_actors.drivers.lxc.start import Starter
-from incus_actors.drivers.measured import Measured, file_system
 from incus_actors.drivers.networks.network_helper import NetworkHelper
-from incus_actors.drivers.spares import Forks
 from incus_actors.drivers.storage.pool_threads import on_pool
 from incus_actors.errors import UNREADABLE, ApiError, BadRequestError
 from incus_actors.tasks import spawn
+
+with lazy.imports():
+    from incus_actors.drivers.exec_session import HelperExecSession
+    from incus_actors.drivers.limits import changed_files, limit_files
+    from incus_actors.drivers.lxc import access as lxc_access
+    from incus_actors.drivers.lxc import devices as lxc_devices
+    from incus_actors.drivers.lxc import disks as lxc_disks
+    from incus_actors.drivers.lxc import nics as lxc_nics
+    from incus_actors.drivers.lxc import throttles
+    from incus_actors.drivers.lxc.config import process_limits, validate
+    from incus_actors.drivers.lxc.running import RunningContainer
+    from incus_actors.drivers.lxc.start import Starter
+    from incus_actors.drivers.measured import Measured, file_system
+    from incus_actors.drivers.spares import Forks
 
 log = logging.getLogger(__name__)
 
@@ -71,10 +75,10 @@ class LxcDriver:
         self._rebooting: dict[Path, tuple[RunningContainer, asyncio.Task[None]]] = {}
         self._leaving: dict[Path, asyncio.Task[None]] = {}  #: containers that have ended, and are being tidied up after
         self._extension = liblxc.extension_directory()
-        self._starter = Starter(self._host, self._helper, self._extension)
-        self._files = FileHelpers()
-        self._consoles = lxc_access.Consoles(self._extension)
-        self._commands = Forks(helper_argv("lxc_helper", "forks", str(self._extension)))
+        self._starter = lazy.built(Starter, self._host, self._helper, self._extension)
+        self._files = lazy.built(FileHelpers)
+        self._consoles = lazy.built(lambda: lxc_access.Consoles(self._extension))
+        self._commands = lazy.built(Forks, helper_argv("lxc_helper", "forks", str(self._extension)))
         self.info = DriverInfo("lxc", "", maps_ids=True, confines=True)
 
     # --- what is possible here ---

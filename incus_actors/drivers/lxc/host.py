@@ -14,25 +14,29 @@ import subprocess
 from collections.abc import AsyncIterator, Iterator, Mapping
 from pathlib import Path
 
-from incus_actors.drivers import cgroups, idmap, measured, processes
+from incus_actors import lazy
+from incus_actors.drivers import cgroups, idmap, processes
 from incus_actors.drivers.base import DriverError, InstanceSpec, RunState, RunStatus
 from incus_actors.drivers.child import Child, run_helper
 from incus_actors.drivers.commands import program, run
-from incus_actors.drivers.limits import Machine, cpu_time_ns
-from incus_actors.drivers.lxc import nodes as lxc_nodes
-from incus_actors.drivers.lxc.config import (
-    LxcMachine,
-    container_group,
-    files_group,
-    lease_group,
-    monitor_group,
-    nic_parent,
-)
 from incus_actors.drivers.lxc.guard_process import run_directory
-from incus_actors.drivers.lxc.running import RunningContainer
-from incus_actors.drivers.measured import FileSystem, Measured
-from incus_actors.drivers.networks.links import links, look
 from incus_actors.drivers.rootfs import RootfsOwners
+
+with lazy.imports():
+    from incus_actors.drivers import measured
+    from incus_actors.drivers.limits import Machine, cpu_time_ns
+    from incus_actors.drivers.lxc import nodes as lxc_nodes
+    from incus_actors.drivers.lxc.config import (
+        LxcMachine,
+        container_group,
+        files_group,
+        lease_group,
+        monitor_group,
+        nic_parent,
+    )
+    from incus_actors.drivers.lxc.running import RunningContainer
+    from incus_actors.drivers.measured import FileSystem, Measured
+    from incus_actors.drivers.networks.links import links, look
 
 _CONTROLLERS = ("cpu", "cpuset", "memory", "devices", "pids", "blkio", "io", "hugetlb")
 _FREEZE_S = 10.0

@@ -15,13 +15,16 @@ from collections.abc import Iterable
 from pathlib import Path
 from typing import TYPE_CHECKING, Final
 
+from incus_actors import lazy
 from incus_actors.drivers import cgroups
 from incus_actors.drivers.base import DriverError, InstanceSpec
 from incus_actors.drivers.guard import GuardedNic
-from incus_actors.drivers.lxc.config import PAIRED, lease_group
 from incus_actors.drivers.lxc.guard_process import table
-from incus_actors.drivers.lxc.nics import Nic, nics_of, noted
 from incus_actors.model.network_values import interface_name
+
+with lazy.imports():
+    from incus_actors.drivers.lxc import config
+    from incus_actors.drivers.lxc.nics import Nic, nics_of, noted
 
 if TYPE_CHECKING:
     from incus_actors.drivers.lxc.host import LxcHost
@@ -40,7 +43,7 @@ class LeaseGroups:
         self.table = table(host.lxc_path)
 
     def _freezer(self, disk_name: str) -> Path | None:
-        return self._host.layout.directory("freezer", lease_group(self._host.parent, disk_name))
+        return self._host.layout.directory("freezer", config.lease_group(self._host.parent, disk_name))
 
     def file(self, disk_name: str) -> Path:
         """Return the file by which the guard freezes an instance. Raises DriverError where there is no freezer."""
@@ -67,7 +70,7 @@ class LeaseGroups:
         try:
             file.parent.parent.mkdir(exist_ok=True)
             file.parent.mkdir()
-            cgroups.set_frozen(self._host.layout, lease_group(self._host.parent, disk_name), True)
+            cgroups.set_frozen(self._host.layout, config.lease_group(self._host.parent, disk_name), True)
         except FileExistsError:
             return
         except OSError as error:
@@ -75,14 +78,16 @@ class LeaseGroups:
 
     def is_frozen(self, disk_name: str) -> bool:
         """Return whether the guard has frozen an instance."""
-        return self.has(disk_name) and cgroups.is_frozen(self._host.layout, lease_group(self._host.parent, disk_name))
+        return self.has(disk_name) and cgroups.is_frozen(
+            self._host.layout, config.lease_group(self._host.parent, disk_name)
+        )
 
     async def kill(self, disk_name: str) -> None:
         """End every process of a frozen instance without letting it do anything more: the signal is there before the thaw.
 
         Raises DriverError.
         """
-        layout, group = self._host.layout, lease_group(self._host.parent, disk_name)
+        layout, group = self._host.layout, config.lease_group(self._host.parent, disk_name)
         killed = False
         try:
             async with asyncio.timeout(END_S):
@@ -120,7 +125,7 @@ class LeaseGroups:
     async def remove(self, disk_name: str) -> None:
         """Remove the group of an instance that has ended. Raises DriverError if something is left in it."""
         if self.has(disk_name):
-            group = lease_group(self._host.parent, disk_name)
+            group = config.lease_group(self._host.parent, disk_name)
             left = await cgroups.in_thread(cgroups.remove, self._host.layout, group, kill=False)
             if left:
                 raise DriverError(f"Control groups of {disk_name} could not be removed: {', '.join(left)}")
@@ -137,7 +142,7 @@ class LeaseGroups:
 def _guarded(nics: Iterable[Nic]) -> tuple[GuardedNic, ...]:
     found = []
     for nic in nics:
-        if nic["nictype"] in PAIRED:
+        if nic["nictype"] in config.PAIRED:
             found.append(GuardedNic(nic["host_name"]))
         elif nic["nictype"] == "macvlan" and "hwaddr" in nic and _is_interface(nic["parent"]):
             found.append(GuardedNic(nic["parent"], nic["hwaddr"]))

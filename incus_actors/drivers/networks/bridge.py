@@ -21,16 +21,20 @@ from typing import Any, Final
 
 from msgspec import Struct, field
 
+from incus_actors import lazy
 from incus_actors.domain.networks.acls import Acl
 from incus_actors.domain.networks.forwards import Lead
 from incus_actors.drivers.base import Availability, DriverError
 from incus_actors.drivers.commands import missing
-from incus_actors.drivers.networks import dnsmasq, links, nft
-from incus_actors.drivers.networks.dnsmasq import Dnsmasq, Lease
+from incus_actors.drivers.networks import nft
 from incus_actors.drivers.networks.network_helper import NetworkHelper, library_directory
 from incus_actors.errors import BadRequestError
 from incus_actors.model.config_values import is_true
 from incus_actors.model.network_values import Network, address_of, items, subnet_of
+
+with lazy.imports():
+    from incus_actors.drivers.networks import dnsmasq, links
+    from incus_actors.drivers.networks.dnsmasq import Dnsmasq, Lease
 
 log = logging.getLogger(__name__)
 

@@ -12,13 +12,16 @@ from collections.abc import Iterable, Mapping, Sequence
 from pathlib import Path
 from typing import Final
 
+from incus_actors import lazy
 from incus_actors.domain.networks.acls import Acl
 from incus_actors.domain.networks.forwards import Lead
 from incus_actors.drivers.base import DriverError
 from incus_actors.drivers.commands import run
-from incus_actors.drivers.networks.acls import filter_rules
 from incus_actors.model.config_values import is_true
 from incus_actors.model.network_values import Network, address_of, parse_address, subnet_of
+
+with lazy.imports():
+    from incus_actors.drivers.networks.acls import filter_rules
 
 PREFIX: Final = "incus_actors"
 #: The mark of ARP from nics of tenants on a bridge that others share.

@@ -17,6 +17,7 @@ from collections.abc import AsyncIterator, Awaitable, Callable, Sequence
 from pathlib import Path
 from typing import TYPE_CHECKING, Final
 
+from incus_actors import lazy
 from incus_actors.drivers.base import (
     STOP_TIMEOUT_DEFAULT_S,
     STOPPED,
@@ -36,26 +37,30 @@ from incus_actors.drivers.base import (
 from incus_actors.drivers.exits import ExitWatches
 from incus_actors.drivers.file_access import Command, FileHelper
 from incus_actors.drivers.instance_directories import make_directories, remove_directories, rename_directories
-from incus_actors.drivers.lxc import nics
-from incus_actors.drivers.measured import Measured
 from incus_actors.drivers.networks.network_helper import NetworkHelper
-from incus_actors.drivers.qemu import companions, drive, hotplug, vsock
+from incus_actors.drivers.qemu import vsock
 from incus_actors.drivers.qemu.console import Consoles
 from incus_actors.drivers.qemu.display import Display, connect, picture
-from incus_actors.drivers.qemu.domain import Surroundings, definition, validate
-from incus_actors.drivers.qemu.files import MachineFiles
 from incus_actors.drivers.qemu.holding import FROZEN, saved_memory
 from incus_actors.drivers.qemu.host import MachineHost
 from incus_actors.drivers.qemu.hypervisor import Hypervisor
 from incus_actors.drivers.qemu.live.migrating import Migrating
 from incus_actors.drivers.qemu.logs import LogKeeper
 from incus_actors.drivers.qemu.running import RunningMachine, process_of
-from incus_actors.drivers.qemu.state import measured_of, state_of
-from incus_actors.drivers.qemu.variables import renew
 from incus_actors.drivers.storage.pool_threads import on_pool
-from incus_actors.drivers.templates import applied
 from incus_actors.errors import BadRequestError
 from incus_actors.tasks import spawn
+
+with lazy.imports():
+    from incus_actors.drivers import templates
+    from incus_actors.drivers.lxc import nics
+    from incus_actors.drivers.measured import Measured
+    from incus_actors.drivers.qemu import companions, drive, hotplug, variables
+    from incus_actors.drivers.qemu.agent import Agent
+    from incus_actors.drivers.qemu.agent_exec import AgentExecSession
+    from incus_actors.drivers.qemu.domain import Surroundings, definition, validate
+    from incus_actors.drivers.qemu.files import MachineFiles
+    from incus_actors.drivers.qemu.state import measured_of, state_of
 
 if TYPE_CHECKING:
     from incus_actors.drivers.child import Child
@@ -77,8 +82,8 @@ class QemuDriver(Migrating, ExitWatches[RunningMachine]):
         self._running: dict[Path, RunningMachine] = {}
         self._starting = 0
         self._hypervisor = Hypervisor(directory, lambda: bool(self._running or self._starting))
-        self._files = MachineFiles()
-        self._consoles = Consoles()
+        self._files = lazy.built(MachineFiles)
+        self._consoles = lazy.built(Consoles)
         self._logs = LogKeeper()
         self.info: DriverInfo = self.host.info
 
@@ -138,7 +143,7 @@ class QemuDriver(Migrating, ExitWatches[RunningMachine]):
     ) -> RunningMachine:
         xml = definition(spec, place)
         if place.layout is None:
-            await on_pool(renew, spec, place.firmware)
+            await on_pool(variables.renew, spec, place.firmware)
         _, skipped = await drive.build(spec)
         for line in skipped:
             log.warning("%s: %s", spec.name, line)
@@ -160,7 +165,7 @@ class QemuDriver(Migrating, ExitWatches[RunningMachine]):
             if isinstance(error, DriverError):
                 raise DriverError(f'Failed to start instance "{spec.name}": {error}') from error
             raise
-        await on_pool(applied, spec)
+        await on_pool(templates.applied, spec)
         self._keep_socket(running)
         return running
 
@@ -301,8 +306,6 @@ class QemuDriver(Migrating, ExitWatches[RunningMachine]):
 
     async def exec(self, spec: InstanceSpec, request: ExecRequest) -> ExecSession:
         """Run a command inside. Raises BadRequestError, also without an agent, DriverError."""
-        from incus_actors.drivers.qemu.agent_exec import AgentExecSession  # loads aiohttp: only where machines run
-
         return await AgentExecSession.begin(self._inside(spec).agent, request)
 
     async def files(self, spec: InstanceSpec, command: Command, fields: Sequence[tuple[str, str]] = ()) -> FileHelper:
@@ -396,8 +399,6 @@ class QemuDriver(Migrating, ExitWatches[RunningMachine]):
         process = process_of(self._hypervisor.run, spec.disk_name)
         if process is None:
             return None
-        from incus_actors.drivers.qemu.agent import Agent
-
         with contextlib.suppress(ProcessLookupError):
             running = RunningMachine(spec, process, Agent(self._address(spec), drive.keys_directory(spec)), self._ended)
             running.frozen = (self._run(spec) / FROZEN).exists()

@@ -15,14 +15,18 @@ from typing import Any, Final
 
 from msgspec import Struct
 
+from incus_actors import lazy
 from incus_actors.drivers.base import InstanceSpec
-from incus_actors.drivers.qemu import drive, memory, vsock
+from incus_actors.drivers.qemu import memory, vsock
 from incus_actors.drivers.qemu.hypervisor import Hypervisor
 from incus_actors.drivers.qemu.layout import Layout
 from incus_actors.drivers.qemu.running import RunningMachine
 from incus_actors.drivers.storage.pool_threads import on_pool
 from incus_actors.errors import BadRequestError
 from incus_actors.tasks import spawn
+
+with lazy.imports():
+    from incus_actors.drivers.qemu import drive
 
 FROZEN: Final = "frozen"
 HELD: Final = "held"  #: for a moment; says in which volume the memory of this moment is, if it is kept

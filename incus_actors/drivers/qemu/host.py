@@ -16,14 +16,17 @@ from collections.abc import Callable, Sequence
 from pathlib import Path
 from typing import Final
 
+from incus_actors import lazy
 from incus_actors.drivers import commands, processes
 from incus_actors.drivers.base import Config, DriverError, DriverInfo, InstanceSpec
-from incus_actors.drivers.lxc import nics
 from incus_actors.drivers.qemu import vsock
-from incus_actors.drivers.qemu.domain import Firmware, Surroundings, secure_boot
 from incus_actors.drivers.qemu.layout import Layout
 from incus_actors.drivers.qemu.running import user_of
 from incus_actors.model.config_values import is_true
+
+with lazy.imports():
+    from incus_actors.drivers.lxc import nics
+    from incus_actors.drivers.qemu.domain import Firmware, Surroundings, secure_boot
 
 log = logging.getLogger(__name__)
 

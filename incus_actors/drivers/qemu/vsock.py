@@ -18,13 +18,16 @@ from collections.abc import Callable
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Final
 
+from incus_actors import lazy
 from incus_actors.drivers import processes
 from incus_actors.drivers.base import DriverError
 from incus_actors.drivers.child import Child, helper_argv
-from incus_actors.drivers.qemu.domain import AGENT_PORT, VSOCK, vsock_device
 from incus_actors.drivers.qemu.layout import PORT
 from incus_actors.drivers.qemu.monitor import ask
 from incus_actors.drivers.qemu.tree import read
+
+with lazy.imports():
+    from incus_actors.drivers.qemu import domain as definition
 
 if TYPE_CHECKING:
     from incus_actors.drivers.qemu.hypervisor import Hypervisor
@@ -59,7 +62,7 @@ async def begin(run: Path) -> Child:
     ours, theirs = os.pipe()
     try:
         try:
-            argv = helper_argv("vsock_helper", str(run), str(CID), str(AGENT_PORT), str(theirs))
+            argv = helper_argv("vsock_helper", str(run), str(CID), str(definition.AGENT_PORT), str(theirs))
             child = Child(argv, pass_fds=(theirs,))
         finally:
             os.close(theirs)
@@ -86,7 +89,7 @@ def _is_kernels(domain: Any) -> bool:
 
 
 def _is_in(domain: Any) -> bool:
-    return any(one["name"] == VSOCK for one in ask(domain, "qom-list", {"path": "/machine/peripheral"}))
+    return any(one["name"] == definition.VSOCK for one in ask(domain, "qom-list", {"path": "/machine/peripheral"}))
 
 
 def unplug(domain: Any) -> None:
@@ -94,7 +97,7 @@ def unplug(domain: Any) -> None:
     if _is_kernels(domain) or not _is_in(domain):
         return
     with contextlib.suppress(DriverError):  # it has been asked already: whether it obeys is seen below
-        ask(domain, "device_del", {"id": VSOCK})
+        ask(domain, "device_del", {"id": definition.VSOCK})
     until = time.monotonic() + OUT_S
     while _is_in(domain):
         if time.monotonic() > until:
@@ -109,7 +112,7 @@ def plug(domain: Any) -> None:
     if _is_kernels(domain) or _is_in(domain):
         return
     last = len(read(domain.XMLDesc()).findall(PORT))
-    ask(domain, "device_add", vsock_device(last))
+    ask(domain, "device_add", definition.vsock_device(last))
 
 
 async def keep(hypervisor: Hypervisor, running: RunningMachine, run: Path, is_busy: Callable[[], bool]) -> None:

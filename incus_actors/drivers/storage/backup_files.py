@@ -16,6 +16,7 @@ from pathlib import Path
 
 from msgspec import Struct
 
+from incus_actors import lazy
 from incus_actors.drivers import commands
 from incus_actors.drivers.base import DriverError
 from incus_actors.drivers.disk_room import with_room
@@ -23,9 +24,11 @@ from incus_actors.drivers.images.archive import DECOMPRESSORS, DEFAULT_LIMITS, s
 from incus_actors.drivers.poured import Poured
 from incus_actors.drivers.storage.pool_threads import on_pool
 from incus_actors.drivers.storage.raw_stream import plain_to_raw
-from incus_actors.drivers.storage.tar_parts import BLOCK, header_of, small_file, without_end
 from incus_actors.errors import BadRequestError
 from incus_actors.model.config_values import parse_compression
+
+with lazy.imports():
+    from incus_actors.drivers.storage import tar_parts
 
 #: Bytes out of an archive, which whoever has read enough closes.
 Chunks = AsyncGenerator[bytes, None] | Poured
@@ -116,11 +119,11 @@ async def _joined(
     for item in items:
         async with contextlib.aclosing(item.chunks) as chunks:
             if isinstance(item, TreeItem):
-                async for chunk in without_end(chunks):
+                async for chunk in tar_parts.without_end(chunks):
                     tell(len(chunk))
                     yield chunk
                 continue
-            yield header_of(item.name, item.size)
+            yield tar_parts.header_of(item.name, item.size)
             left = item.size
             async for chunk in chunks:
                 left -= len(chunk)
@@ -128,8 +131,8 @@ async def _joined(
                 yield chunk
             if left:
                 raise DriverError(f"{item.name} changed its size while it was read")
-            yield bytes(-item.size % BLOCK)
-    yield bytes(2 * BLOCK)
+            yield bytes(-item.size % tar_parts.BLOCK)
+    yield bytes(2 * tar_parts.BLOCK)
 
 
 async def bytes_of(data: bytes) -> AsyncGenerator[bytes, None]:
@@ -216,7 +219,7 @@ class Archive:
 
     def whole(self, first: Mapping[str, bytes] | None = None) -> Poured:
         """Return the archive as a plain tar, with small files of ours before its own. Whoever reads it may get a DriverError."""
-        files = (small_file(name, data) for name, data in (first or {}).items())
+        files = (tar_parts.small_file(name, data) for name, data in (first or {}).items())
         return Poured(self._path, *(DECOMPRESSORS[self._compression][0] or ("cat",)), before=b"".join(files))
 
     def member(self, name: str) -> AsyncGenerator[bytes, None]:

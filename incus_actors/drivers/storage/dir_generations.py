@@ -15,29 +15,21 @@ from collections.abc import AsyncGenerator, AsyncIterator, Collection, Iterator,
 from pathlib import Path
 from typing import TYPE_CHECKING, Final
 
+from incus_actors import lazy
 from incus_actors.domain.generations import position
 from incus_actors.drivers import commands
 from incus_actors.drivers.base import DriverError
 from incus_actors.drivers.storage import trees
-from incus_actors.drivers.storage.backup_trees import check_tree
 from incus_actors.drivers.storage.btrfs.calls import settle
-from incus_actors.drivers.storage.dir_stream import (
-    BEFORE,
-    SAME_BYTES,
-    as_piece,
-    joined,
-    lively,
-    nothing,
-    passed,
-    pieces_of,
-    split,
-    until_end,
-)
 from incus_actors.drivers.storage.generations import DIRECTORY, Captured, Still, Subject
 from incus_actors.drivers.storage.path_storage import TAR_OPTIONS, untar
 from incus_actors.drivers.storage.pool_threads import listed, on_pool
 from incus_actors.drivers.storage.specs import PoolSpec, VolumeSpec
 from incus_actors.durable import sync_directory
+
+with lazy.imports():
+    from incus_actors.drivers.storage import dir_stream
+    from incus_actors.drivers.storage.backup_trees import check_tree
 
 if TYPE_CHECKING:
     from incus_actors.drivers.storage.dir import DirStorage
@@ -121,7 +113,9 @@ class DirGenerations:
         self, pool: PoolSpec, name: str, before: str, to: int = 0, _base: str = ""
     ) -> AsyncGenerator[bytes, None]:
         """See Generations. What `to` has is only known of what was sent there from here: else it gets everything."""
-        async with contextlib.aclosing(lively(self._difference(pool, name, before, f"{SEEN}-{to}"))) as pieces:
+        async with contextlib.aclosing(
+            dir_stream.lively(self._difference(pool, name, before, f"{SEEN}-{to}"))
+        ) as pieces:
             async for piece in pieces:
                 yield piece
 
@@ -136,18 +130,18 @@ class DirGenerations:
             before = before if bool(before) and await on_pool(known.is_file) else ""
             if before:
                 await on_pool(os.link, known, notes / SEEN)
-            yield as_piece(BEFORE, before.encode())
+            yield dir_stream.as_piece(dir_stream.BEFORE, before.encode())
             if name in self._snapshots:  # nobody writes to it
-                async for piece in passed(self._changes(self._snapshots[name], notes, _ANY_BYTES)):
+                async for piece in dir_stream.passed(self._changes(self._snapshots[name], notes, _ANY_BYTES)):
                     yield piece
                 return
             volume, still = self._stills[key]
             size = 0
-            async for piece in passed(self._changes(volume, notes, 0)):
+            async for piece in dir_stream.passed(self._changes(volume, notes, 0)):
                 size += len(piece)
                 yield piece
-            if not before or size > SAME_BYTES:
-                async for piece in passed(self._last(volume, notes, still)):
+            if not before or size > dir_stream.SAME_BYTES:
+                async for piece in dir_stream.passed(self._last(volume, notes, still)):
                     yield piece
             await trees.move(notes / SEEN, place / name / seen)
         finally:
@@ -172,7 +166,7 @@ class DirGenerations:
             async def write_down() -> None:
                 try:
                     async with asyncio.timeout(STILL_S):
-                        await commands.feed(nothing(), *self._command(tree, notes, STILL_BYTES), stdout=file)
+                        await commands.feed(dir_stream.nothing(), *self._command(tree, notes, STILL_BYTES), stdout=file)
                 except TimeoutError:
                     raise DriverError(f"It would have to stand still for more than {STILL_S:.0f} s") from None
                 except commands.CommandError as error:
@@ -209,14 +203,14 @@ class DirGenerations:
         await on_pool((coming / TREE).mkdir, mode=0o700, parents=True)
         await on_pool((coming / MADE).touch)
         try:
-            async with contextlib.aclosing(pieces_of(chunks)) as pieces:
-                _, head = await anext(pieces, (BEFORE, b""))
+            async with contextlib.aclosing(dir_stream.pieces_of(chunks)) as pieces:
+                _, head = await anext(pieces, (dir_stream.BEFORE, b""))
                 before = place / head.decode() if head else None
                 if before is not None and not await on_pool((before / TREE).is_dir):
                     raise DriverError("there is nothing here that it could follow")
                 is_new = False
                 async for _, data in pieces:
-                    gone, files = await split(until_end(data, pieces))
+                    gone, files = await dir_stream.split(dir_stream.until_end(data, pieces))
                     first = await anext(files, None)
                     if before is not None and not is_new and (gone or first is not None):
                         await self._link(pool, before / TREE, coming / TREE)
@@ -384,8 +378,8 @@ async def _apply(tree: Path, gone: bytes, first: bytes | None, files: AsyncItera
     if gone:
         # Names as they came: there may be millions, and others wait for this thread
         remove = ("env", f"--chdir={tree}", "xargs", "-0", "rm", "-rf", "--")
-        await commands.feed(joined(gone), *remove, within=commands.Within(writes=(tree,)))
+        await commands.feed(dir_stream.joined(gone), *remove, within=commands.Within(writes=(tree,)))
     if first is not None:
-        await untar(joined(first, files), tree)
+        await untar(dir_stream.joined(first, files), tree)
         async for _ in files:
             pass  # tar ends before its archive does

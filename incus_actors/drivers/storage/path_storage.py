@@ -13,6 +13,7 @@ import re
 from collections.abc import AsyncGenerator, AsyncIterator, Iterable, Sequence
 from pathlib import Path
 
+from incus_actors import lazy
 from incus_actors.domain.disk_devices import state_bytes
 from incus_actors.drivers import commands
 from incus_actors.drivers.base import DriverError, Progress
@@ -21,9 +22,7 @@ from incus_actors.drivers.images.base import ImageFiles
 from incus_actors.drivers.images.unpack import unpack
 from incus_actors.drivers.poured import Poured
 from incus_actors.drivers.storage import trees
-from incus_actors.drivers.storage.backup_trees import check_tree
 from incus_actors.drivers.storage.base import BACKUP, DISK_FILE, RAW, TAR, backup_prefix
-from incus_actors.drivers.storage.path_receiver import PathReceiver
 from incus_actors.drivers.storage.path_trees import PathTrees
 from incus_actors.drivers.storage.pool_threads import on_pool
 from incus_actors.drivers.storage.raw_stream import read_disk, write_disk
@@ -38,6 +37,10 @@ from incus_actors.drivers.storage.sizes import (
 )
 from incus_actors.drivers.storage.specs import PoolSpec, Usage, VolumeSpec
 from incus_actors.errors import BadRequestError
+
+with lazy.imports():
+    from incus_actors.drivers.storage.backup_trees import check_tree
+    from incus_actors.drivers.storage.path_receiver import PathReceiver
 
 _METADATA = 256 << 10
 TAR_OPTIONS = ("--numeric-owner", "--xattrs", "--xattrs-include=*", "--acls")

@@ -13,8 +13,8 @@ import os
 import stat
 from pathlib import Path
 
+from incus_actors import lazy
 from incus_actors.drivers.base import DriverError
-from incus_actors.drivers.images.metadata import read_plain
 from incus_actors.drivers.images.unpack import can_unpack_early
 from incus_actors.drivers.storage import trees
 from incus_actors.drivers.storage.base import DISK_FILE, RAW, TAR
@@ -23,6 +23,9 @@ from incus_actors.drivers.storage.pool_paths import KINDS, PoolPaths
 from incus_actors.drivers.storage.pool_threads import listed, on_pool
 from incus_actors.drivers.storage.specs import NOTES, FoundVolume, PoolSpec, Usage, VolumeSpec
 from incus_actors.errors import MemberError
+
+with lazy.imports():
+    from incus_actors.drivers.images.metadata import read_plain
 
 _log = logging.getLogger(__name__)
 

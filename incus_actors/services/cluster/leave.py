@@ -13,6 +13,7 @@ from collections.abc import Callable
 from pathlib import Path
 from typing import Protocol
 
+from incus_actors import lazy
 from incus_actors.consensus.api import Consensus
 from incus_actors.consensus.commit import commit
 from incus_actors.errors import ApiError, ConflictError, MemberError, UnavailableError
@@ -20,12 +21,14 @@ from incus_actors.identity import STANDALONE_NAME, Identity
 from incus_actors.security import certificates
 from incus_actors.services.cluster.join_journal import JoinJournal
 from incus_actors.services.cluster.peer_client import PeerClient
-from incus_actors.services.cluster.removal import RemovedMember
 from incus_actors.state.queries import cluster as queries
 from incus_actors.state.queries.storage import member_names
 from incus_actors.state.reader import Reader
 from incus_actors.state.transactions.cluster import set_server_config
 from incus_actors.tasks import spawn
+
+with lazy.imports():
+    from incus_actors.services.cluster.removal import RemovedMember
 
 log = logging.getLogger(__name__)
 

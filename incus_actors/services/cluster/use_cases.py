@@ -15,6 +15,7 @@ from typing import Protocol, cast
 
 from msgspec import Struct
 
+from incus_actors import lazy
 from incus_actors.actors.cluster.heartbeat import HeartbeatTable
 from incus_actors.actors.runtime.system import ActorSystem
 from incus_actors.consensus.api import Consensus
@@ -29,16 +30,18 @@ from incus_actors.services.cluster.acceptance import AcceptService, ServerFacts
 from incus_actors.services.cluster.address_change import AddressHooks, ClusterAddressService
 from incus_actors.services.cluster.certificate import ClusterCertificateService
 from incus_actors.services.cluster.clustering import ClusterHooks, ClusterService
-from incus_actors.services.cluster.groups import GroupsService
 from incus_actors.services.cluster.join import JoinService
 from incus_actors.services.cluster.join_tokens import JoinTokens, TokenOperations
 from incus_actors.services.cluster.leave import LeaveHooks, LeaveService
 from incus_actors.services.cluster.members import MembersService
 from incus_actors.services.cluster.peer_client import PeerClient
-from incus_actors.services.cluster.removal import RemovalService
 from incus_actors.services.cluster.replacement import ReplaceService
 from incus_actors.services.jobs import Job, silent
 from incus_actors.state.reader import Reader
+
+with lazy.imports():
+    from incus_actors.services.cluster.groups import GroupsService
+    from incus_actors.services.cluster.removal import RemovalService
 
 #: What Incus writes into `resources` of operations on the cluster.
 _RESOURCES = cast("dict[str, list[str]]", {"cluster": None})
@@ -123,13 +126,13 @@ def build(on: Dependencies) -> ClusterUseCases:
     members = _members(on)
     return ClusterUseCases(
         bootstrap=bootstrap,
-        join=_join(on, becoming),
-        acceptance=_acceptance(on, tokens),
+        join=lazy.built(_join, on, becoming),
+        acceptance=lazy.built(_acceptance, on, tokens),
         leave=leave,
         members=members,
-        removal=_removal(on, members, leave),
-        groups=GroupsService(
-            identity=on.identity, consensus=on.consensus, database=on.database, lifecycle=on.lifecycle
+        removal=lazy.built(_removal, on, members, leave),
+        groups=lazy.built(
+            GroupsService, identity=on.identity, consensus=on.consensus, database=on.database, lifecycle=on.lifecycle
         ),
         tokens=tokens,
         token_operations=TokenOperations(
@@ -137,7 +140,7 @@ def build(on: Dependencies) -> ClusterUseCases:
         ),
         address=_address(on),
         certificate=_certificate(on, members),
-        replace=_replace(on),
+        replace=lazy.built(_replace, on),
     )
 
 

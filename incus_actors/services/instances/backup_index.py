@@ -14,7 +14,7 @@ import msgspec
 from incus_actors.domain.instance_config import HIDDEN_PREFIX, check_config
 from incus_actors.domain.instances import INSTANCE_TYPES, check_own_devices
 from incus_actors.errors import BadRequestError
-from incus_actors.model.instances import Instance, InstanceBackup, InstanceSnapshot
+from incus_actors.model.instances import ZERO_TIME, Instance, InstanceBackup, InstanceSnapshot
 from incus_actors.services.instances.snapshots import check_name
 from incus_actors.services.storage.backup_index import (
     OPTIMIZED_HEADER,
@@ -25,7 +25,6 @@ from incus_actors.services.storage.backup_index import (
     text,
     time,
 )
-from incus_actors.services.storage.snapshots import ZERO_TIME
 from incus_actors.state.queries.volumes import BackupRow, VolumeRow
 from incus_actors.state.transactions.instance_snapshots import NewInstanceSnapshot
 

@@ -14,14 +14,17 @@ from typing import Any, Final
 
 from msgspec import Struct
 
+from incus_actors import lazy
 from incus_actors.actors.host import Host, source_of
 from incus_actors.drivers.images.base import ImageFiles
 from incus_actors.errors import BadRequestError, ForbiddenError, NotFoundError
 from incus_actors.model.config_values import is_true
-from incus_actors.services.images.images import ImageService
 from incus_actors.state.queries import instances as queries
 from incus_actors.state.queries.instances import InstanceRecord
 from incus_actors.state.transactions import instances as transactions
+
+with lazy.imports():
+    from incus_actors.services.images.images import ImageService
 
 READY: Final = "volatile.last_state.ready"
 STATE_PAUSE_S = 1.0  #: a guest may change its state this often: each change is a write of the whole cluster

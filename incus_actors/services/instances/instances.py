@@ -15,11 +15,11 @@ from typing import Any, Protocol
 
 import msgspec
 
+from incus_actors import lazy
 from incus_actors.actors.host import INSTANCES_PATH, STATES_PATH, STORAGE_PATH, Host
 from incus_actors.actors.instances import disks
 from incus_actors.actors.instances.instances import CHANGE_S, ChangeAll, state_message
 from incus_actors.actors.instances.messages import ActorFor, Delete, Rename, Update
-from incus_actors.actors.instances.snapshot_plans import check_idle
 from incus_actors.actors.instances.states import CollectStates, read_state, read_states, shown_status
 from incus_actors.actors.runtime.ref import AskError
 from incus_actors.actors.runtime.system import ActorSystem
@@ -44,8 +44,6 @@ from incus_actors.model.instances import (
     InstanceStatePut,
 )
 from incus_actors.model.transaction import Guard, Transaction, joined
-from incus_actors.services.instances.backup_index import shown as shown_backup
-from incus_actors.services.instances.shapes import Seen, editable, patched, show, show_in_list
 from incus_actors.services.instances.snapshots import shown as shown_snapshot
 from incus_actors.services.projects import guard as project_guard
 from incus_actors.state.queries import instance_snapshots as snapshot_queries
@@ -57,6 +55,11 @@ from incus_actors.state.reader import Reader
 from incus_actors.state.transactions import unchanged
 from incus_actors.state.transactions.instances import InstanceChange
 from incus_actors.tasks import let_others
+
+with lazy.imports():
+    from incus_actors.actors.instances.snapshot_plans import check_idle
+    from incus_actors.services.instances.backup_index import shown as shown_backup
+    from incus_actors.services.instances.shapes import Seen, editable, patched, show, show_in_list
 
 _log = logging.getLogger(__name__)
 

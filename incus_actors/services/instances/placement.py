@@ -12,6 +12,7 @@ from typing import Any, Final
 
 import msgspec
 
+from incus_actors import lazy
 from incus_actors.actors.cluster.leader import PLACEMENT, leader_ref
 from incus_actors.actors.cluster.leader_messages import PlaceInstance
 from incus_actors.actors.host import Host
@@ -31,10 +32,12 @@ from incus_actors.model import architectures
 from incus_actors.model.caller import Caller
 from incus_actors.model.instances import InstancesPost
 from incus_actors.services.instances.instances import Members
-from incus_actors.services.instances.scriptlet import PlacementRequest, PlacementScriptlet
 from incus_actors.services.projects import guard as project_guard
 from incus_actors.state.queries import cluster
 from incus_actors.state.queries.instances import InstanceRecord
+
+with lazy.imports():
+    from incus_actors.services.instances.scriptlet import PlacementRequest, PlacementScriptlet
 
 log = logging.getLogger(__name__)
 

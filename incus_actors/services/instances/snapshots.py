@@ -12,21 +12,12 @@ from datetime import UTC, datetime
 from functools import partial
 from typing import TYPE_CHECKING
 
+from incus_actors import lazy
 from incus_actors.actors.host import Host, check_free, source_of
 from incus_actors.actors.instances import disks
-from incus_actors.actors.instances.snapshot_plans import (
-    NAME,
-    RESTORE,
-    STATEFUL,
-    check_no_plan,
-    restored_config,
-    restored_devices,
-)
-from incus_actors.actors.instances.stateful import check_stateful
 from incus_actors.actors.plans.plans import Plans, busy
 from incus_actors.actors.runtime.ref import AskError
 from incus_actors.actors.runtime.system import ActorSystem
-from incus_actors.actors.storage import attached_snapshots
 from incus_actors.consensus.commit import DuplicateError, Expect, TransactionConflictError, until_unchanged
 from incus_actors.domain import instances as rules
 from incus_actors.domain import schedules
@@ -40,17 +31,22 @@ from incus_actors.model.instances import ZERO_TIME, InstanceSnapshot, InstanceSn
 from incus_actors.model.transaction import Transaction, joined
 from incus_actors.services.projects import guard as project_guard
 from incus_actors.services.storage.schedule import Kept
-from incus_actors.services.storage.snapshots import expiry, next_name, normal_time
 from incus_actors.state.queries import instance_snapshots as queries
 from incus_actors.state.queries import instances as instance_queries
 from incus_actors.state.queries.instance_snapshots import InstanceSnapshotRow
 from incus_actors.state.queries.instances import InstanceRecord
-from incus_actors.state.transactions import instance_snapshots as transactions
 from incus_actors.state.transactions import instances as instance_transactions
 from incus_actors.state.transactions import plans as plan_transactions
 from incus_actors.state.transactions import unchanged
-from incus_actors.state.transactions.instance_snapshots import NewInstanceSnapshot
 from incus_actors.tasks import spawn
+
+with lazy.imports():
+    from incus_actors.actors.instances import snapshot_plans
+    from incus_actors.actors.instances.stateful import check_stateful
+    from incus_actors.actors.storage import attached_snapshots
+    from incus_actors.services.storage.snapshots import expiry, next_name, normal_time
+    from incus_actors.state.transactions import instance_snapshots as transactions
+    from incus_actors.state.transactions.instance_snapshots import NewInstanceSnapshot
 
 if TYPE_CHECKING:
     from incus_actors.services.instances.instances import InstanceService
@@ -118,7 +114,7 @@ class InstanceSnapshotService:
     async def create(self, project: str, name: str, post: InstanceSnapshotsPost, caller: Caller | None = None) -> None:
         """Keep an instance as it is now, running or not. Raises what the operation shows as its error."""
         record = self._life.record(project, name)
-        check_no_plan(self._host, record.id)
+        snapshot_plans.check_no_plan(self._host, record.id)
         if post.stateful:
             if record.type == "virtual-machine":
                 check_stateful(self._host, record, "snapshot")
@@ -219,10 +215,10 @@ class InstanceSnapshotService:
     async def rename(self, project: str, name: str, snapshot: str, new: str, caller: Caller | None = None) -> None:
         """Give it another name. Raises ApiError."""
         record = self._life.record(project, name)
-        check_no_plan(self._host, record.id)
+        snapshot_plans.check_no_plan(self._host, record.id)
         found = self._row(record, snapshot)
         await self._host.check_new_snapshot(self._host.volume_of(record), new, [row.name for row in self.rows(record)])
-        with self._plans.new("instance_snapshot.rename", found.id, {NAME: new}) as plan:
+        with self._plans.new("instance_snapshot.rename", found.id, {snapshot_plans.NAME: new}) as plan:
             await self._plans.begin(plan, transactions.still_there(found.id), plan_transactions.alone(record.id))
             await self._run(plan)
         self._tell("instance-snapshot-renamed", record, new, caller, old_name=f"{name}/{snapshot}")
@@ -239,7 +235,7 @@ class InstanceSnapshotService:
 
     async def delete_row(self, record: InstanceRecord, found: InstanceSnapshotRow) -> None:
         """Remove files and rows of a snapshot of this member. Raises ApiError."""
-        check_no_plan(self._host, record.id)
+        snapshot_plans.check_no_plan(self._host, record.id)
         if found.phase == "deleting":
             await self._plans.finish("instance_snapshot", found.id)
             return
@@ -309,13 +305,13 @@ class InstanceSnapshotService:
         if stateful and not found.stateful:
             raise BadRequestError("Stateful snapshot restore requested but snapshot is stateless")
         check_free(bool(record.phase or found.phase), record.phase or found.phase)
-        details = {NAME: found.name, **({STATEFUL: "true"} if stateful else {})}
+        details = {snapshot_plans.NAME: found.name, **({snapshot_plans.STATEFUL: "true"} if stateful else {})}
         details |= attached_snapshots.to_restore(self._host, record, found)
-        with self._plans.new(RESTORE, record.id, details) as plan:
+        with self._plans.new(snapshot_plans.RESTORE, record.id, details) as plan:
 
             async def begin() -> None:
                 now = self._host.record(record.id)
-                devices = await restored_devices(self._host, now, found)
+                devices = await snapshot_plans.restored_devices(self._host, now, found)
                 room = self._check_allowed(record.id, found, devices)
                 await disks.look(self._host, project, now.expanded_devices, expand_devices(now.layers, devices))
                 here = joined(instance_transactions.still_here(record.id, record.node_id), room)
@@ -349,7 +345,7 @@ class InstanceSnapshotService:
         self, record: InstanceRecord, found: InstanceSnapshotRow, own: Devices
     ) -> tuple[dict[str, str], Devices]:
         """Return the own config and all devices that an instance would have again. Raises BadRequestError."""
-        config, devices = restored_config(record, found), expand_devices(record.layers, own)
+        config, devices = snapshot_plans.restored_config(record, found), expand_devices(record.layers, own)
         changed = {key: value for key, value in config.items() if record.config.get(key) != value}
         try:
             check_config(changed, instance_type=record.type)

@@ -10,36 +10,39 @@ from collections.abc import Callable
 
 from msgspec import Struct
 
+from incus_actors import lazy
 from incus_actors.actors.host import Host
 from incus_actors.actors.runtime.system import ActorSystem
-from incus_actors.drivers.images.sources import RemoteImages
-from incus_actors.drivers.images.web import Web
 from incus_actors.identity import Identity
-from incus_actors.services.images.images import ImageService
-from incus_actors.services.images.publish import PublishService
-from incus_actors.services.images.remotes import RemoteImageService
-from incus_actors.services.instances.access import AccessService
-from incus_actors.services.instances.backups import InstanceBackupService
-from incus_actors.services.instances.copies import InstanceCopyService, Streams
-from incus_actors.services.instances.create import InstanceCreator
-from incus_actors.services.instances.exec import ExecService
 from incus_actors.services.instances.helpers import InstanceHelpers
-from incus_actors.services.instances.imports import InstanceImportService
 from incus_actors.services.instances.instances import InstanceService, Members
-from incus_actors.services.instances.metadata import MetadataService
-from incus_actors.services.instances.migrations import InstanceMigrationService
-from incus_actors.services.instances.moves import InstanceMoveService
 from incus_actors.services.instances.placement import InstancePlacer
-from incus_actors.services.instances.rebuild import RebuildService
-from incus_actors.services.instances.refresh import InstanceRefreshService
-from incus_actors.services.instances.requests import InstanceRequests
 from incus_actors.services.instances.snapshots import InstanceSnapshotService
-from incus_actors.services.instances.together import TogetherService
 from incus_actors.services.storage.backup_store import BackupStore
-from incus_actors.services.storage.migration import VolumePost
-from incus_actors.services.storage.refresh import VolumeFiles
 from incus_actors.services.storage.streams import VolumeFetcher, VolumeSender
 from incus_actors.services.storage.volume_tools import VolumeTools
+
+with lazy.imports():
+    from incus_actors.drivers.images.sources import RemoteImages
+    from incus_actors.drivers.images.web import Web
+    from incus_actors.services.images.images import ImageService
+    from incus_actors.services.images.publish import PublishService
+    from incus_actors.services.images.remotes import RemoteImageService
+    from incus_actors.services.instances.access import AccessService
+    from incus_actors.services.instances.backups import InstanceBackupService
+    from incus_actors.services.instances.copies import InstanceCopyService, Streams
+    from incus_actors.services.instances.create import InstanceCreator
+    from incus_actors.services.instances.exec import ExecService
+    from incus_actors.services.instances.imports import InstanceImportService
+    from incus_actors.services.instances.metadata import MetadataService
+    from incus_actors.services.instances.migrations import InstanceMigrationService
+    from incus_actors.services.instances.moves import InstanceMoveService
+    from incus_actors.services.instances.rebuild import RebuildService
+    from incus_actors.services.instances.refresh import InstanceRefreshService
+    from incus_actors.services.instances.requests import InstanceRequests
+    from incus_actors.services.instances.together import TogetherService
+    from incus_actors.services.storage.migration import VolumePost
+    from incus_actors.services.storage.refresh import VolumeFiles
 
 
 class InstanceUseCases(Struct, frozen=True):
@@ -82,39 +85,47 @@ def build(
 ) -> tuple[InstanceUseCases, ImageService]:
     """Return the services of instances and images of one daemon; `fetch` opens volumes of other members, `algorithm` is the
     server's `backups.compression_algorithm`."""
-    images = ImageService(host, system, members)
-    images.remotes = RemoteImageService(host, system, remotes or RemoteImages(Web()))
-    images.publisher = PublishService(host, system, images)
-    life = InstanceService(host, system, members)
+    pulls = lazy.built(RemoteImageService, host, system, remotes or RemoteImages(Web()))
+    images = lazy.built(_images, host, system, members, pulls)
+    life = lazy.built(InstanceService, host, system, members)
     placer = InstancePlacer(host, system, members, clustered=lambda: identity.clustered)
-    creator = InstanceCreator(
-        host, system, images, images.remotes, placer, rng=rng if rng is not None else random.SystemRandom()
+    creator = lazy.built(
+        InstanceCreator, host, system, images, pulls, placer, rng=rng if rng is not None else random.SystemRandom()
     )
-    helpers = InstanceHelpers(host)
-    access, metadata = AccessService(host, life, helpers), MetadataService(host, life)
-    rebuilder = RebuildService(host, system, life, images, images.remotes)
-    snapshots = InstanceSnapshotService(host, system, life)
-    host.on_started = snapshots.started
-    streams = Streams(VolumeSender(VolumeTools(host, system, identity)), fetch)
-    store = BackupStore(host, algorithm)
-    refreshes = InstanceRefreshService(host, system, snapshots, VolumeFiles(host, fetch))
-    backups = InstanceBackupService(host, system, life, snapshots, store)
-    post = VolumePost(host, system, streams.sender)
+    helpers = lazy.built(InstanceHelpers, host)
+    access, metadata = lazy.built(AccessService, host, life, helpers), lazy.built(MetadataService, host, life)
+    rebuilder = lazy.built(RebuildService, host, system, life, images, pulls)
+    snapshots = lazy.built(InstanceSnapshotService, host, system, life)
+    host.on_started = lambda record: snapshots.started(record)  # noqa: PLW0108 - would build it now
+    sender = lazy.built(VolumeSender, lazy.built(VolumeTools, host, system, identity))
+    store = lazy.built(BackupStore, host, algorithm)
+    refreshes = lazy.built(InstanceRefreshService, host, system, snapshots, lazy.built(VolumeFiles, host, fetch))
+    backups = lazy.built(InstanceBackupService, host, system, life, snapshots, store)
+    post = lazy.built(VolumePost, host, system, sender)
     found = InstanceUseCases(
         life=life,
         placer=placer,
         creator=creator,
-        commands=ExecService(host, life, helpers, access),
+        commands=lazy.built(ExecService, host, life, helpers, access),
         access=access,
         metadata=metadata,
         rebuilder=rebuilder,
         snapshots=snapshots,
-        copies=InstanceCopyService(host, system, creator, streams),
+        copies=lazy.built(InstanceCopyService, host, system, creator, lazy.built(Streams, sender, fetch)),
         refreshes=refreshes,
-        migrations=InstanceMigrationService(host, system, life, snapshots, backups, creator, refreshes, post),
-        moves=InstanceMoveService(host, system, life, placer),
+        migrations=lazy.built(
+            InstanceMigrationService, host, system, life, snapshots, backups, creator, refreshes, post
+        ),
+        moves=lazy.built(InstanceMoveService, host, system, life, placer),
         backups=backups,
-        imports=InstanceImportService(host, system, creator, placer, store),
-        together=TogetherService(host, system, life),
+        imports=lazy.built(InstanceImportService, host, system, creator, placer, store),
+        together=lazy.built(TogetherService, host, system, life),
     )
     return found, images
+
+
+def _images(host: Host, system: ActorSystem, members: Members, pulls: RemoteImageService) -> ImageService:
+    images = ImageService(host, system, members)
+    images.remotes = pulls
+    images.publisher = lazy.built(PublishService, host, system, images)
+    return images

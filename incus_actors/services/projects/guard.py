@@ -12,7 +12,7 @@ from collections.abc import Iterable, Mapping, Sequence
 from msgspec import Struct
 from msgspec.structs import replace
 
-from incus_actors.actors.instances.snapshot_plans import NAME, RESTORE
+from incus_actors import lazy
 from incus_actors.domain import project_limits as limits
 from incus_actors.domain import project_rules as rules
 from incus_actors.domain.instance_config import HELD, SAVED
@@ -34,6 +34,9 @@ from incus_actors.state.queries import volumes as volume_queries
 from incus_actors.state.queries.instances import InstanceRecord
 from incus_actors.state.reader import Reader
 from incus_actors.state.transactions import limits as transactions
+
+with lazy.imports():
+    from incus_actors.actors.instances import snapshot_plans
 
 Config = Mapping[str, str]
 Devices = Mapping[str, Mapping[str, str]]
@@ -91,7 +94,11 @@ def _subject(record: InstanceRecord) -> Subject:
 def _instances(db: Reader, project: str) -> dict[str, Subject]:
     """Return the instances of a project; those that go back to a snapshot know what they become."""
     records = queries.all_of(db, projects=[project])
-    returning = {plan.subject_id: plan.details.get(NAME) for plan in plan_queries.plans(db) if plan.kind == RESTORE}
+    returning = {
+        plan.subject_id: plan.details.get(snapshot_plans.NAME)
+        for plan in plan_queries.plans(db)
+        if plan.kind == snapshot_plans.RESTORE
+    }
     found = {record.name: _subject(record) for record in records}
     for name, size in size_queries.left(db, project).items():
         if name in found:

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 from collections.abc import Mapping
 
+from incus_actors import lazy
 from incus_actors.consensus.api import Consensus
 from incus_actors.consensus.commit import (
     DuplicateError,
@@ -23,7 +24,6 @@ from incus_actors.domain.instances import (
     root_giver,
 )
 from incus_actors.domain.names import check_plain
-from incus_actors.domain.networks.nics import NetworkFacts
 from incus_actors.errors import BadRequestError, ForbiddenError, MemberError, NotFoundError
 from incus_actors.model import config_keys
 from incus_actors.model.caller import Caller
@@ -42,6 +42,9 @@ from incus_actors.state.queries.projects import DEFAULT_PROJECT, ProjectRow, own
 from incus_actors.state.reader import Reader
 from incus_actors.state.transactions import profiles as transactions
 from incus_actors.state.transactions.instances import note_disk_sizes
+
+with lazy.imports():
+    from incus_actors.domain.networks.nics import NetworkFacts
 
 Devices = Mapping[str, Mapping[str, str]]
 

@@ -7,15 +7,18 @@ from __future__ import annotations
 
 from msgspec import Struct
 
+from incus_actors import lazy
 from incus_actors.actors.cluster.heartbeat import HeartbeatTable
 from incus_actors.actors.host import Host
 from incus_actors.actors.runtime.system import ActorSystem
 from incus_actors.services.instances.use_cases import InstanceUseCases
-from incus_actors.services.protection.lost import LostVolumes
-from incus_actors.services.protection.recovery import RecoveryService
-from incus_actors.services.protection.status import ProtectionService
-from incus_actors.services.protection.unknown import UnknownVolumes
 from incus_actors.services.storage.pools import StoragePoolService
+
+with lazy.imports():
+    from incus_actors.services.protection.lost import LostVolumes
+    from incus_actors.services.protection.recovery import RecoveryService
+    from incus_actors.services.protection.status import ProtectionService
+    from incus_actors.services.protection.unknown import UnknownVolumes
 
 
 class ProtectionUseCases(Struct, frozen=True):
@@ -37,8 +40,8 @@ def build(
 ) -> ProtectionUseCases:
     """Return the services of one daemon."""
     return ProtectionUseCases(
-        status=ProtectionService(host, system, heartbeats),
-        recovery=RecoveryService(host, system, heartbeats),
-        lost=LostVolumes(host, system, instances.creator),
-        unknown=UnknownVolumes(host, system, instances.imports, pools),
+        status=lazy.built(ProtectionService, host, system, heartbeats),
+        recovery=lazy.built(RecoveryService, host, system, heartbeats),
+        lost=lazy.built(LostVolumes, host, system, instances.creator),
+        unknown=lazy.built(UnknownVolumes, host, system, instances.imports, pools),
     )

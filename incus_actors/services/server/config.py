@@ -11,9 +11,9 @@ import logging
 from collections.abc import Awaitable, Callable, Mapping
 from typing import Final, Protocol
 
+from incus_actors import lazy
 from incus_actors.consensus.api import Consensus
 from incus_actors.consensus.commit import Expect, commit, until_unchanged
-from incus_actors.drivers import scriptlets
 from incus_actors.errors import ApiError, BadRequestError, MemberError, NotImplementedHereError, OutcomeUnknownError
 from incus_actors.identity import Identity
 from incus_actors.model import config_keys
@@ -26,6 +26,9 @@ from incus_actors.state.queries import config as queries
 from incus_actors.state.reader import Reader
 from incus_actors.state.transactions.config import change_server_config, with_member_address
 from incus_actors.tasks import spawn
+
+with lazy.imports():
+    from incus_actors.drivers import scriptlets
 
 _log = logging.getLogger(__name__)
 

@@ -17,18 +17,21 @@ from typing import Any, Final, Protocol
 
 from msgspec import Struct
 
+from incus_actors import lazy
 from incus_actors.identity import Identity
 from incus_actors.model import architectures
 from incus_actors.model.api_extensions import API_EXTENSIONS
 from incus_actors.model.config_values import is_wildcard, split_address
 from incus_actors.model.server import Environment, Server, ServerUntrusted, StorageDriverInfo
 from incus_actors.security.certificates import KeyPair
-from incus_actors.services.networks import interfaces
 from incus_actors.services.server import trust_password
 from incus_actors.services.server.config import ServerConfigService
-from incus_actors.services.server.resources import read_resources
 from incus_actors.state.queries.storage import drivers
 from incus_actors.state.reader import Reader
+
+with lazy.imports():
+    from incus_actors.services.networks import interfaces
+    from incus_actors.services.server.resources import read_resources
 
 #: The release of Incus whose API this is: clients and scripts compare it.
 COMPATIBLE_VERSION: Final = "6.0.4"
@@ -211,7 +214,7 @@ class ServerInfoService:
         async with self._reading:
             now = time.monotonic()
             if self._resources is None or self._resources[0] < now - _RESOURCES_S:
-                found = await asyncio.get_running_loop().run_in_executor(None, read_resources)
+                found = await asyncio.to_thread(read_resources)
                 self._resources = (now, found)
             return self._resources[1]
 

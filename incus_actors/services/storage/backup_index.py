@@ -13,7 +13,8 @@ from msgspec import Struct
 
 from incus_actors.drivers.helpers import bounded_yaml
 from incus_actors.errors import BadRequestError
-from incus_actors.services.storage.snapshots import ZERO_TIME, check_snapshot_name, normal_time
+from incus_actors.model.instances import ZERO_TIME
+from incus_actors.services.storage.snapshots import check_snapshot_name, normal_time
 from incus_actors.state.queries.volumes import SnapshotRow, VolumeRow
 
 #: In archives of a real Incus, before everything else: we need nothing of it.

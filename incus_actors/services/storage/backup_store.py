@@ -14,6 +14,7 @@ from typing import TypeVar
 
 from msgspec import Struct, field
 
+from incus_actors import lazy
 from incus_actors.actors.host import Host
 from incus_actors.actors.instances.disks import still
 from incus_actors.consensus.commit import DuplicateError
@@ -26,16 +27,19 @@ from incus_actors.drivers.storage.path_storage import tar_of
 from incus_actors.drivers.storage.pool_threads import on_pool
 from incus_actors.drivers.storage.sizes import disk_at
 from incus_actors.drivers.storage.specs import VolumeSpec
-from incus_actors.drivers.storage.spool import as_file, save
 from incus_actors.errors import BadRequestError, ConflictError, NotFoundError
 from incus_actors.model.caller import Caller
+from incus_actors.model.instances import ZERO_TIME
 from incus_actors.model.volumes import BackupsPost
 from incus_actors.services.progress import Report, counter
-from incus_actors.services.storage.snapshots import ZERO_TIME, check_snapshot_name, normal_time
 from incus_actors.state.queries import volumes as queries
 from incus_actors.state.queries.volumes import BackupRow, VolumeRow
 from incus_actors.state.transactions import volumes as transactions
 from incus_actors.state.transactions.volumes import NewBackup
+
+with lazy.imports():
+    from incus_actors.drivers.storage.spool import as_file, save
+    from incus_actors.services.storage.snapshots import check_snapshot_name, normal_time
 
 T = TypeVar("T")
 

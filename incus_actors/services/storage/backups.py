@@ -20,12 +20,12 @@ from incus_actors.drivers.storage.raw_stream import read_disk
 from incus_actors.errors import ApiError, BadRequestError, ConflictError, ForbiddenError, MemberError, NotFoundError
 from incus_actors.model import config_keys
 from incus_actors.model.caller import Caller
+from incus_actors.model.instances import ZERO_TIME
 from incus_actors.model.volumes import Backup, BackupsPost, VolumesPost
 from incus_actors.services.projects import guard as project_guard
 from incus_actors.services.storage import uploads
 from incus_actors.services.storage.backup_index import BackupIndex, dump_index, load_index, passes
 from incus_actors.services.storage.backup_store import BackupStore, Contents
-from incus_actors.services.storage.snapshots import ZERO_TIME
 from incus_actors.services.storage.volume_rules import check_name
 from incus_actors.services.storage.volume_tools import NOT_FOUND, VolumeAddress, VolumeTools
 from incus_actors.services.storage.volumes import VolumeService

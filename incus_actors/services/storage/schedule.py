@@ -13,16 +13,19 @@ from datetime import UTC, datetime
 
 from msgspec import Struct
 
+from incus_actors import lazy
 from incus_actors.domain import schedules
 from incus_actors.errors import UNREADABLE, ApiError, UnavailableError
 from incus_actors.model.volumes import SnapshotsPost
 from incus_actors.services.projects.database_room import check_database_room
 from incus_actors.services.storage.backup_store import BackupStore
-from incus_actors.services.storage.snapshots import VolumeSnapshotService, rfc3339
-from incus_actors.services.storage.volume_tools import VolumeAddress, VolumeTools
+from incus_actors.services.storage.volume_tools import VolumeAddress, VolumeTools, rfc3339
 from incus_actors.state.queries import volumes as queries
 from incus_actors.state.queries.volumes import SnapshotRow, VolumeRow
 from incus_actors.tasks import spawn
+
+with lazy.imports():
+    from incus_actors.services.storage.snapshots import VolumeSnapshotService
 
 _log = logging.getLogger(__name__)
 

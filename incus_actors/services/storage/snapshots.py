@@ -17,16 +17,16 @@ from incus_actors.drivers.storage.base import is_reserved
 from incus_actors.errors import BadRequestError, ConflictError, NotFoundError
 from incus_actors.model.caller import Caller
 from incus_actors.model.config_values import parse_expiry_s
+from incus_actors.model.instances import ZERO_TIME
 from incus_actors.model.volumes import Snapshot, SnapshotPut, SnapshotsPost
 from incus_actors.services.projects import guard as project_guard
-from incus_actors.services.storage.volume_tools import NOT_FOUND, NOT_ON_MEMBER, VolumeAddress, VolumeTools
+from incus_actors.services.storage.volume_tools import NOT_FOUND, NOT_ON_MEMBER, VolumeAddress, VolumeTools, rfc3339
 from incus_actors.state.queries.volumes import SnapshotRow, VolumeRow
 from incus_actors.state.transactions import unchanged
 from incus_actors.state.transactions import volumes as transactions
 from incus_actors.state.transactions.volumes import NewSnapshot
 
 PATTERN_CHARACTERS_MAX = 1000  #: what a layout becomes may be hundreds of times as long
-ZERO_TIME = "0001-01-01T00:00:00Z"
 PATTERN_DEFAULT = "snap%d"
 NAME_BYTES_MAX = 128
 _TIME = re.compile(r"(\d{4}-\d\d-\d\dT\d\d:\d\d:\d\d)(\.\d{1,9})?(Z|[+-]\d\d:\d\d)", re.ASCII)
@@ -266,11 +266,6 @@ def expiry(expression: str, now: datetime) -> str:
         return rfc3339(now + timedelta(seconds=seconds)) if seconds else ""
     except OverflowError:
         return ""  # behind the end of the calendar
-
-
-def rfc3339(moment: datetime) -> str:
-    """Return a time as rows have it."""
-    return moment.astimezone(UTC).strftime("%Y-%m-%dT%H:%M:%S.%fZ")
 
 
 def normal_time(text: str) -> str:

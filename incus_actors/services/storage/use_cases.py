@@ -9,21 +9,24 @@ from collections.abc import Callable, Iterable
 
 from msgspec import Struct
 
+from incus_actors import lazy
 from incus_actors.actors.host import Host
 from incus_actors.actors.runtime.system import ActorSystem
 from incus_actors.identity import Identity
 from incus_actors.services.storage.backup_store import BackupStore
-from incus_actors.services.storage.backups import VolumeBackupService
-from incus_actors.services.storage.copies import VolumeCopyService
-from incus_actors.services.storage.migration import VolumePost
-from incus_actors.services.storage.refresh import VolumeFiles, VolumeRefreshService
-from incus_actors.services.storage.requests import VolumeRequests
 from incus_actors.services.storage.schedule import Kept, VolumeSchedule
-from incus_actors.services.storage.snapshots import VolumeSnapshotService
 from incus_actors.services.storage.streams import VolumeFetcher, VolumeSender
-from incus_actors.services.storage.volume_migrations import VolumeMigrationService
 from incus_actors.services.storage.volume_tools import VolumeTools
-from incus_actors.services.storage.volumes import VolumeService
+
+with lazy.imports():
+    from incus_actors.services.storage.backups import VolumeBackupService
+    from incus_actors.services.storage.copies import VolumeCopyService
+    from incus_actors.services.storage.migration import VolumePost
+    from incus_actors.services.storage.refresh import VolumeFiles, VolumeRefreshService
+    from incus_actors.services.storage.requests import VolumeRequests
+    from incus_actors.services.storage.snapshots import VolumeSnapshotService
+    from incus_actors.services.storage.volume_migrations import VolumeMigrationService
+    from incus_actors.services.storage.volumes import VolumeService
 
 
 class VolumeUseCases(Struct, frozen=True):
@@ -58,21 +61,27 @@ def build(
     """Return the services of volumes of one daemon; `fetch` opens those of other members, `algorithm` is the server's
     `backups.compression_algorithm`; `others` have snapshots by schedule, too."""
     tools = VolumeTools(host, system, identity)
-    life, sender, snapshots = VolumeService(tools), VolumeSender(tools), VolumeSnapshotService(tools)
+    life, sender, snapshots = (
+        lazy.built(VolumeService, tools),
+        lazy.built(VolumeSender, tools),
+        lazy.built(VolumeSnapshotService, tools),
+    )
     store = BackupStore(host, algorithm)
-    backups = VolumeBackupService(tools, life, store)
+    backups = lazy.built(VolumeBackupService, tools, life, store)
     schedule = VolumeSchedule(tools, snapshots, store)
     schedule.others.extend(others)
-    files = VolumeFiles(host, fetch)
-    refreshes = VolumeRefreshService(tools, snapshots, files)
+    files = lazy.built(VolumeFiles, host, fetch)
+    refreshes = lazy.built(VolumeRefreshService, tools, snapshots, files)
     return VolumeUseCases(
         life=life,
         snapshots=snapshots,
         backups=backups,
         schedule=schedule,
-        copies=VolumeCopyService(tools, life, refreshes, sender, fetch),
+        copies=lazy.built(VolumeCopyService, tools, life, refreshes, sender, fetch),
         refreshes=refreshes,
-        migrations=VolumeMigrationService(tools, life, refreshes, VolumePost(host, system, sender)),
+        migrations=lazy.built(
+            VolumeMigrationService, tools, life, refreshes, lazy.built(VolumePost, host, system, sender)
+        ),
         sender=sender,
         files=files,
         tools=tools,

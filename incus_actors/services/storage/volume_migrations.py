@@ -13,6 +13,7 @@ from typing import Any
 from incus_actors.errors import BadRequestError, NotFoundError
 from incus_actors.model import config_keys
 from incus_actors.model.caller import Caller
+from incus_actors.model.instances import ZERO_TIME
 from incus_actors.model.migration import Header, OfferedSnapshot
 from incus_actors.model.volumes import VolumePost as VolumeRequest
 from incus_actors.model.volumes import VolumesPost
@@ -20,7 +21,7 @@ from incus_actors.services.progress import Report, counter
 from incus_actors.services.storage.backup_index import mapping, strings, text, time
 from incus_actors.services.storage.migration import Arrival, Line, Parcel, VolumePost, second
 from incus_actors.services.storage.refresh import VolumeRefreshService
-from incus_actors.services.storage.snapshots import ZERO_TIME, check_snapshot_name
+from incus_actors.services.storage.snapshots import check_snapshot_name
 from incus_actors.services.storage.volume_tools import VolumeAddress, VolumeTools
 from incus_actors.services.storage.volumes import VolumeService
 from incus_actors.state.queries.volumes import SnapshotRow, VolumeRow

@@ -8,16 +8,17 @@ from __future__ import annotations
 
 import logging
 from collections.abc import Iterable, Mapping
+from datetime import UTC, datetime
 from typing import Any
 
 from msgspec import Struct
 
+from incus_actors import lazy
 from incus_actors.actors.host import STORAGE_PATH, Host
 from incus_actors.actors.instances.disks import spec_of
 from incus_actors.actors.plans.plans import Beginning, Plans
 from incus_actors.actors.runtime.ref import AskError
 from incus_actors.actors.runtime.system import ActorSystem
-from incus_actors.actors.storage.plans import Fill
 from incus_actors.consensus.commit import DuplicateError, commit
 from incus_actors.drivers.base import RunStatus
 from incus_actors.drivers.storage.base import StorageDriver
@@ -35,6 +36,9 @@ from incus_actors.state.queries.storage import PoolRow
 from incus_actors.state.queries.volumes import SnapshotRow, VolumeRow
 from incus_actors.state.transactions import volumes as transactions
 from incus_actors.state.transactions.volumes import NewSnapshot
+
+with lazy.imports():
+    from incus_actors.actors.storage.plans import Fill
 
 _log = logging.getLogger(__name__)
 
@@ -256,3 +260,8 @@ class VolumeTools:
         project = "" if row.project == "default" else f"?project={row.project}"
         source = f"/1.0/storage-pools/{row.pool}/volumes/{row.type}/{name or row.name}{suffix}{project}"
         self.host.lifecycle(action, source, project=row.project, caller=caller, context=context, name=name or row.name)
+
+
+def rfc3339(moment: datetime) -> str:
+    """Return a time as rows have it."""
+    return moment.astimezone(UTC).strftime("%Y-%m-%dT%H:%M:%S.%fZ")

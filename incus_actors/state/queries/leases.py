@@ -148,6 +148,11 @@ def engaged(db: Reader, member_id: int) -> bool:
     return there(db) and db.scalar("SELECT 1 FROM ha_members WHERE node_id = ?", (member_id,)) is not None
 
 
+def in_use(db: Reader) -> bool:
+    """Return whether any instance has a copy, or any member has ever bound one: only then is there anything to take over."""
+    return there(db) and db.scalar("SELECT 1 FROM ha_members UNION ALL SELECT 1 FROM ha_copies") is not None
+
+
 def to_run(db: Reader) -> list[tuple[int, str, str, int]]:
     """Return (id, project, name, member) of the instances that were running when they were seen last, by project and name."""
     sql = (

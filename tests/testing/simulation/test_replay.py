@@ -133,7 +133,8 @@ def written(directory: Path, world: Recorded, member: int) -> Path:
     return directory / REPLAY_NAME
 
 
-def test_the_command_prints_what_each_step_did(tmp_path: Path) -> None:
+def test_the_command_prints_what_each_step_did(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(history_module, "EVENTS_KEPT", 1 << 20)  # its whole life
     world = lived()
     path = written(tmp_path, world, 1)
     assert path.stat().st_mode & 0o777 == 0o600

@@ -19,17 +19,21 @@ from typing import Final
 import msgspec
 from msgspec.structs import replace
 
+from incus_actors import lazy
 from incus_actors.domain.disk_devices import DRIVES
 from incus_actors.drivers.base import DriverError, InstanceSpec, Sockets
-from incus_actors.drivers.qemu import drive, memory, vsock
-from incus_actors.drivers.qemu.disks import is_directory, is_read_only
-from incus_actors.drivers.qemu.domain import Surroundings
+from incus_actors.drivers.qemu import memory, vsock
 from incus_actors.drivers.qemu.holding import ARRIVING, LEAVING, PAUSED, Holding, resume
 from incus_actors.drivers.qemu.host import MachineHost
-from incus_actors.drivers.qemu.live.transfer import Transfer
 from incus_actors.drivers.qemu.monitor import ask
 from incus_actors.drivers.qemu.running import RunningMachine
 from incus_actors.errors import ApiError, BadRequestError
+
+with lazy.imports():
+    from incus_actors.drivers.qemu import drive
+    from incus_actors.drivers.qemu.disks import is_directory, is_read_only
+    from incus_actors.drivers.qemu.domain import Surroundings
+    from incus_actors.drivers.qemu.live.transfer import Transfer
 
 log = logging.getLogger(__name__)
 

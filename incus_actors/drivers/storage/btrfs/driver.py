@@ -14,6 +14,7 @@ from concurrent.futures import ThreadPoolExecutor
 from functools import partial
 from pathlib import Path
 
+from incus_actors import lazy
 from incus_actors.drivers import commands
 from incus_actors.drivers.base import Availability, Config, DriverError, DriverInfo
 from incus_actors.drivers.storage import loop, mounts, trees
@@ -22,7 +23,6 @@ from incus_actors.drivers.storage.btrfs import calls as kernel
 from incus_actors.drivers.storage.btrfs import tools
 from incus_actors.drivers.storage.btrfs.calls import in_thread
 from incus_actors.drivers.storage.btrfs.freeing import Freeing
-from incus_actors.drivers.storage.btrfs.generations import BtrfsGenerations, sent
 from incus_actors.drivers.storage.btrfs.quotas import Quotas
 from incus_actors.drivers.storage.generations import DIRECTORY, Generations
 from incus_actors.drivers.storage.path_storage import PathStorage
@@ -34,6 +34,9 @@ from incus_actors.durable import sync_directory
 from incus_actors.errors import BadRequestError
 from incus_actors.model.config_values import is_true
 from incus_actors.tasks import spawn
+
+with lazy.imports():
+    from incus_actors.drivers.storage.btrfs.generations import BtrfsGenerations, sent
 
 BTRFS = "btrfs"  #: the format of streams that only btrfs understands
 _OPTIONS = "user_subvol_rm_allowed"
@@ -55,7 +58,7 @@ class BtrfsStorage(PathStorage):
     def __init__(self, directory: Path) -> None:
         super().__init__(directory)
         self.info = DriverInfo("btrfs", "")
-        self._generations = BtrfsGenerations(self)
+        self._generations = lazy.built(BtrfsGenerations, self)
         self.generations: Generations | None = self._generations
         self._quotas = Quotas()
         self._freeing = Freeing()

@@ -15,6 +15,7 @@ import uuid
 from collections.abc import AsyncGenerator, AsyncIterator, Collection, Sequence
 from pathlib import Path
 
+from incus_actors import lazy
 from incus_actors.drivers import commands
 from incus_actors.drivers.base import DriverError, Progress
 from incus_actors.drivers.commands import CommandError, run
@@ -29,10 +30,12 @@ from incus_actors.drivers.storage.raw_stream import read_disk, write_disk
 from incus_actors.drivers.storage.sizes import check_beside, enlarge, fit, own_size, wanted_size
 from incus_actors.drivers.storage.specs import PoolSpec, Usage, VolumeSpec
 from incus_actors.drivers.storage.zfs import tools
-from incus_actors.drivers.storage.zfs.generations import ZfsGenerations
-from incus_actors.drivers.storage.zfs.lines import COPY
 from incus_actors.drivers.storage.zfs.pools import ZFS, ZfsPools
 from incus_actors.errors import BadRequestError
+
+with lazy.imports():
+    from incus_actors.drivers.storage.zfs import lines
+    from incus_actors.drivers.storage.zfs.generations import ZfsGenerations
 
 _SNAPSHOT = "snapshot-"
 _CLONED = "readonly"  #: the snapshot of an image that instances are cloned from
@@ -43,7 +46,7 @@ class ZfsStorage(ZfsPools):
 
     def __init__(self, directory: Path) -> None:
         super().__init__(directory)
-        self._generations = ZfsGenerations(self)
+        self._generations = lazy.built(ZfsGenerations, self)
         self.generations: Generations | None = self._generations
         self._read: list[str] = []  #: datasets, once for each reader
         self._renamed: set[str] = set()  #: just now
@@ -134,7 +137,7 @@ class ZfsStorage(ZfsPools):
 
     async def _forget_generations(self, dataset: str) -> None:
         for name in await tools.snapshots_of(dataset):
-            if name.startswith(COPY):
+            if name.startswith(lines.COPY):
                 await tools.if_there("zfs", "destroy", f"{dataset}@{name}")
 
     async def resize_volume(self, volume: VolumeSpec, size: int) -> None:
@@ -224,7 +227,7 @@ class ZfsStorage(ZfsPools):
         names = await tools.snapshots_of(dataset)  # in the order of their making
         if wanted not in names:
             raise DriverError(f'Snapshot "{snapshot}" of volume {volume.label} is missing')
-        if any(not name.startswith(COPY) for name in names[names.index(wanted) + 1 :]):
+        if any(not name.startswith(lines.COPY) for name in names[names.index(wanted) + 1 :]):
             raise DriverError(f'Snapshot "{snapshot}" cannot be restored due to subsequent snapshot(s)')
         for last in (False, False, True):  # it takes the generations along, of which some may be going just now
             try:

@@ -8,9 +8,13 @@ from __future__ import annotations
 import msgspec
 from aiohttp import web
 
+from incus_actors import lazy
 from incus_actors.errors import ForbiddenError
 from incus_actors.rest.context import Gateway, caller, gateway
 from incus_actors.rest.http import RouteSpec, read_json, sync
+
+with lazy.imports():
+    from incus_actors.rest.discovery_agent import agent
 
 
 class DiscoveryPost(msgspec.Struct, kw_only=True):
@@ -38,15 +42,11 @@ def _here(request: web.Request) -> Gateway:
 
 async def get_discovery(request: web.Request) -> web.StreamResponse:
     """GET: whether we wait, and the sessions with their codes."""
-    from incus_actors.rest.discovery_agent import agent
-
     return sync(agent(_here(request)).status())
 
 
 async def post_discovery(request: web.Request) -> web.StreamResponse:
     """POST: wait to be found."""
-    from incus_actors.rest.discovery_agent import agent
-
     here = _here(request)
     body = await read_json(request, DiscoveryPost)
     await agent(here).start(tuple(body.interfaces), ipv4_only=body.ipv4_only)
@@ -55,7 +55,5 @@ async def post_discovery(request: web.Request) -> web.StreamResponse:
 
 async def delete_discovery(request: web.Request) -> web.StreamResponse:
     """DELETE: wait no more."""
-    from incus_actors.rest.discovery_agent import agent
-
     await agent(_here(request)).stop()
     return sync()

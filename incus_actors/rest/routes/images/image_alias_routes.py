@@ -9,6 +9,7 @@ from functools import partial
 
 from aiohttp import web
 
+from incus_actors import lazy
 from incus_actors.model.images import ImageAliasPatch, ImageAliasPost, ImageAliasPut, ImageAliasRename
 from incus_actors.rest.context import caller, gateway
 from incus_actors.rest.http import (
@@ -22,7 +23,9 @@ from incus_actors.rest.http import (
     url_of,
 )
 from incus_actors.rest.listing import listed
-from incus_actors.services.images.aliases import ImageAliasService, editable
+
+with lazy.imports():
+    from incus_actors.services.images.aliases import ImageAliasService, editable
 
 _ALIAS = "/1.0/images/aliases/{name:.+}"
 

@@ -17,6 +17,7 @@ from aiohttp import BodyPartReader, MultipartReader, web
 from aiohttp import ClientError as ClientError_
 from aiohttp.http_exceptions import HttpProcessingError
 
+from incus_actors import lazy
 from incus_actors.errors import (
     BadRequestError,
     ClientError,
@@ -46,9 +47,11 @@ from incus_actors.rest.http import (
 from incus_actors.rest.jobs import begin, start
 from incus_actors.rest.listing import listed, visible
 from incus_actors.rest.routes.images.image_push_routes import SECRET, token_of
-from incus_actors.services.images.images import ImageService, Upload, editable
 from incus_actors.services.progress import Unwatched
 from incus_actors.tasks import spawn
+
+with lazy.imports():
+    from incus_actors.services.images.images import ImageService, Upload, editable
 
 if TYPE_CHECKING:
     from incus_actors.drivers.images.base import ImageFiles

@@ -9,11 +9,14 @@ from typing import TYPE_CHECKING
 
 from aiohttp import web
 
+from incus_actors import lazy
 from incus_actors.model.instances import InstanceConsolePost
 from incus_actors.rest.context import caller, gateway
 from incus_actors.rest.http import RouteSpec, instance_of, read_json, sync
 from incus_actors.rest.jobs import begin
-from incus_actors.services.instances.access import check_console
+
+with lazy.imports():
+    from incus_actors.services.instances.access import check_console
 
 if TYPE_CHECKING:
     from incus_actors.services.instances.access import AccessService

@@ -12,12 +12,15 @@ from typing import TYPE_CHECKING, cast
 
 from aiohttp import hdrs, web
 
+from incus_actors import lazy
 from incus_actors.drivers.file_access import FileInfo, FileKind, NewFile, names
 from incus_actors.errors import BadRequestError
 from incus_actors.gateway.upgrades import Hijacked, hijack, is_local, lent, switching_protocols, tunnel
-from incus_actors.gateway.websockets import join_stream
 from incus_actors.rest.context import caller, gateway
 from incus_actors.rest.http import Handler, RouteSpec, instance_of, read_body, sync
+
+with lazy.imports():
+    from incus_actors.gateway.websockets import join_stream
 
 if TYPE_CHECKING:
     from incus_actors.services.instances.access import AccessService

@@ -11,6 +11,7 @@ from typing import TYPE_CHECKING, Any
 
 from aiohttp import web
 
+from incus_actors import lazy
 from incus_actors.errors import BadRequestError
 from incus_actors.rest.context import caller, gateway
 from incus_actors.rest.http import (
@@ -23,7 +24,9 @@ from incus_actors.rest.http import (
     sync,
     url_of,
 )
-from incus_actors.services.instances.metadata import Metadata, MetadataPatch
+
+with lazy.imports():
+    from incus_actors.services.instances import metadata
 
 if TYPE_CHECKING:
     from incus_actors.services.instances.use_cases import InstanceUseCases
@@ -113,14 +116,14 @@ async def get_metadata(request: web.Request) -> web.StreamResponse:
 
 async def put_metadata(request: web.Request) -> web.StreamResponse:
     """Replace it."""
-    service, put = _use_cases(request).metadata, await read_json(request, Metadata)
+    service, put = _use_cases(request).metadata, await read_json(request, metadata.Metadata)
     await service.put(instance_of(request), put, caller(request), expect=partial(check_etag, request))
     return sync()
 
 
 async def patch_metadata(request: web.Request) -> web.StreamResponse:
     """Change single fields."""
-    service, patch = _use_cases(request).metadata, await read_json(request, MetadataPatch)
+    service, patch = _use_cases(request).metadata, await read_json(request, metadata.MetadataPatch)
     await service.patch(instance_of(request), patch, caller(request), expect=partial(check_etag, request))
     return sync()
 

@@ -12,6 +12,7 @@ from typing import TYPE_CHECKING, Any
 
 from aiohttp import web
 
+from incus_actors import lazy
 from incus_actors.errors import NotFoundError
 from incus_actors.model.instances import (
     InstancePatch,
@@ -41,7 +42,9 @@ from incus_actors.rest.http import (
 from incus_actors.rest.jobs import begin
 from incus_actors.rest.listing import listed
 from incus_actors.rest.routes.instances.instance_backup_routes import post_upload
-from incus_actors.services.instances.rebuild import RebuildPost
+
+with lazy.imports():
+    from incus_actors.services.instances import rebuild
 
 if TYPE_CHECKING:
     from incus_actors.services.instances.instances import InstanceService
@@ -183,7 +186,7 @@ async def delete_instance(request: web.Request) -> web.StreamResponse:
 
 async def rebuild_instance(request: web.Request) -> web.StreamResponse:
     """Give a stopped instance another root file system."""
-    post = await read_json(request, RebuildPost)
+    post = await read_json(request, rebuild.RebuildPost)
     return begin(request, await _requests(request).rebuild(*instance_of(request), post, caller(request)))
 
 

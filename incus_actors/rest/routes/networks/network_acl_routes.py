@@ -4,12 +4,15 @@ from __future__ import annotations
 
 from aiohttp import hdrs, web
 
+from incus_actors import lazy
 from incus_actors.errors import BadRequestError
 from incus_actors.model.resources import NamePost, NetworkAclPut, NetworkAclsPost
 from incus_actors.rest.context import caller, gateway
 from incus_actors.rest.http import RouteSpec, check_etag, created, etag_of, project_of, read_json, sync, url_of
 from incus_actors.rest.listing import listed, visible
-from incus_actors.services.networks.acls import editable
+
+with lazy.imports():
+    from incus_actors.services.networks.acls import editable
 
 _PATH = "/1.0/network-acls"
 _ONE = f"{_PATH}/{{name}}"

@@ -8,11 +8,14 @@ from __future__ import annotations
 
 from aiohttp import hdrs, web
 
+from incus_actors import lazy
 from incus_actors.model.resources import NetworkForwardPut, NetworkForwardsPost
 from incus_actors.rest.context import caller, gateway
 from incus_actors.rest.http import RouteSpec, check_etag, created, etag_of, project_of, read_json, sync
 from incus_actors.rest.listing import listed
-from incus_actors.services.networks.forwards import editable, url
+
+with lazy.imports():
+    from incus_actors.services.networks.forwards import editable, url
 
 _PATH = "/1.0/networks/{name}/forwards"
 _ONE = f"{_PATH}/{{address}}"

@@ -7,6 +7,7 @@ from __future__ import annotations
 
 from aiohttp import hdrs, web
 
+from incus_actors import lazy
 from incus_actors.model.resources import NamePost, Network, NetworkPut, NetworksPost
 from incus_actors.rest.context import caller, gateway
 from incus_actors.rest.http import (
@@ -21,8 +22,10 @@ from incus_actors.rest.http import (
     url_of,
 )
 from incus_actors.rest.listing import listed, shared_with, visible
-from incus_actors.services.networks import interfaces
-from incus_actors.services.networks.changes import editable
+
+with lazy.imports():
+    from incus_actors.services.networks import interfaces
+    from incus_actors.services.networks.changes import editable
 
 _PATH = "/1.0/networks"
 _ONE = "/1.0/networks/{name}"

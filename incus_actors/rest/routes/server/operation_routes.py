@@ -15,16 +15,19 @@ from typing import Any
 
 from aiohttp import WSMsgType, web
 
+from incus_actors import lazy
 from incus_actors.errors import BadRequestError, ForbiddenError, MemberError, NotFoundError
 from incus_actors.gateway.events import SlowSubscriberError, Subscription
 from incus_actors.gateway.operations import Operation, Scope, member_of
 from incus_actors.gateway.upgrades import cancelled_when_gone
-from incus_actors.gateway.websockets import accept_websocket, keepalive
 from incus_actors.model.caller import Caller
 from incus_actors.rest.context import caller, gateway
 from incus_actors.rest.http import RouteSpec, all_projects, flag, project_of, recursion, sync
 from incus_actors.rest.visitors import VISITORS
 from incus_actors.tasks import spawn
+
+with lazy.imports():
+    from incus_actors.gateway.websockets import accept_websocket, keepalive
 
 _SECRET = re.compile(r"[0-9a-f]{64}")
 EVENT_TYPES = frozenset({"operation", "lifecycle", "logging", "network-acl"})

@@ -7,9 +7,12 @@ from __future__ import annotations
 
 from aiohttp import web
 
+from incus_actors import lazy
 from incus_actors.rest.context import gateway
 from incus_actors.rest.http import RouteSpec, sync
-from incus_actors.services.networks import interfaces
+
+with lazy.imports():
+    from incus_actors.services.networks import interfaces
 
 
 def routes() -> list[RouteSpec]:

@@ -10,10 +10,10 @@ from functools import partial
 
 from aiohttp import hdrs, web
 
+from incus_actors import lazy
 from incus_actors.drivers.storage.volume_frames import with_reason
 from incus_actors.errors import BadRequestError, MemberError, NotFoundError
 from incus_actors.gateway.volume_transfer import SOCKET_PATH, STREAM_PATH, WIRE_PATH, read_request
-from incus_actors.gateway.websockets import accept_websocket
 from incus_actors.gateway.wires import WebSocketWire
 from incus_actors.model.volumes import Volume, VolumePost, VolumePut, VolumesPost
 from incus_actors.rest.context import caller, gateway
@@ -36,8 +36,11 @@ from incus_actors.rest.listing import listed
 from incus_actors.rest.routes.storage.volume_backup_routes import post_upload
 from incus_actors.rest.routes.storage.volume_requests import ALL, OF_TYPE, ONE, address, holder, use_cases
 from incus_actors.rest.streams import send_by_wire, send_chunks
-from incus_actors.services.storage.volumes import editable
 from incus_actors.services.urls import url_of
+
+with lazy.imports():
+    from incus_actors.gateway.websockets import accept_websocket
+    from incus_actors.services.storage.volumes import editable
 
 
 def routes() -> list[RouteSpec]:

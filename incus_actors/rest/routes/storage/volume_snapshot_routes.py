@@ -7,13 +7,16 @@ from __future__ import annotations
 
 from aiohttp import hdrs, web
 
+from incus_actors import lazy
 from incus_actors.model.resources import NamePost
 from incus_actors.model.volumes import SnapshotPut, SnapshotsPost
 from incus_actors.rest.context import caller
 from incus_actors.rest.http import RouteSpec, check_etag, etag_of, read_json, recursion, sync
 from incus_actors.rest.jobs import begin
 from incus_actors.rest.routes.storage.volume_requests import ONE, address, holder, use_cases, volume_url
-from incus_actors.services.storage.snapshots import editable
+
+with lazy.imports():
+    from incus_actors.services.storage.snapshots import editable
 
 _ALL = f"{ONE}/snapshots"
 _SNAPSHOT = f"{_ALL}/{{snapshot}}"

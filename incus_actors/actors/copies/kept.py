@@ -52,6 +52,9 @@ class Kept(Struct, eq=False):
     taken: frozenset[int] = frozenset()
     seldom: bool = False
     alone_ms: dict[int, int] = field(default_factory=dict)
+    spoils: bool = (
+        False  #: a stream broke at its difference, and took those of others along: it goes alone until one has come
+    )
 
     @property
     def pool(self) -> PoolSpec:
@@ -98,8 +101,15 @@ class Sending:
                     self.moved_s = time.monotonic()
                     yield chunk
         except DriverError as error:
-            self.failure = str(error)
+            self.failure, kept.spoils = str(error), True
             raise
+
+    def answered(self, answers: Sequence[object]) -> None:
+        """Note at whom the member has stopped taking in; there is an answer for each part, "" if it has come."""
+        for (_, kept), answer in zip(self.parts.values(), answers, strict=False):
+            kept.spoils = bool(answer)
+            if answer:
+                break
 
 
 def still_instance(system: ActorSystem, instance_id: int) -> Still:

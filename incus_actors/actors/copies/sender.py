@@ -327,7 +327,7 @@ class CopySender:
                 parts = kept.chain.pending(member) if member in kept.chain.followers else ()
                 if not parts or kept.leaves or kept.chain.followers[member].ask:
                     continue
-                if parts[0].before and kept.bytes < HEAVY_BYTES and not kept.chain.apart:
+                if parts[0].before and kept.bytes < HEAVY_BYTES and not (kept.chain.apart or kept.spoils):
                     batch.append((kept, parts))
                 elif self._alone(member, now_ms) < HEAVY_MOST:
                     kept.alone_ms[member] = now_ms
@@ -397,6 +397,7 @@ class CopySender:
         except asyncio.CancelledError:  # nobody knows what has come
             self._failed(member, (kept for kept, _ in together), AskError("interrupted"))
             raise
+        sending.answered(answers)
         at = 0
         for kept, parts in together:
             kept.chain.confirmed(member, [str(answer) for answer in answers[at : at + len(parts)]], raw_ms())

@@ -86,6 +86,38 @@ async def test_who_changes_much_all_the_time_keeps_nobody_from_being_copied(monk
     assert "c3" in sent[2:]
 
 
+@pytest.mark.parametrize("where", ["owner", "member"])
+async def test_whose_difference_breaks_a_stream_goes_alone(monkeypatch: pytest.MonkeyPatch, where: str) -> None:
+    """btrfs sends no path of more than 4,096 bytes: with one, a tenant ended the protection of all instances of his member."""
+    sender, streams = with_copies(1, 2), list[list[str]]()
+
+    async def difference(_pool: PoolSpec, name: str, *_: Any) -> AsyncGenerator[bytes, None]:
+        yield b""
+        if where == "owner" and name.startswith("1-"):
+            raise DriverError("File name too long")
+
+    async def answered(_member: int, sending: Sending, wanted: list[Any]) -> list[str]:
+        streams.append([part.name[0] for part in wanted])
+        async for _ in sending.stream(()):
+            pass
+        return ["failed" if "1" in streams[-1] else ""] * len(wanted)
+
+    monkeypatch.setattr(sender, "_answered", answered)
+    monkeypatch.setattr(sender._host, "generations", lambda _: SimpleNamespace(difference=difference), raising=False)
+    for number, kept in sender._kept.items():
+        kept.chain = Chain(f"{number}-a", 0, "x", {f"{number}-a@0.1-x", f"{number}-a@0.2-x"})
+        kept.chain.assign({2: ("current", "")})
+    for _ in range(2):
+        for number, kept in sender._kept.items():
+            kept.chain.told(2, [f"{number}-a@0.1-x"])
+            kept.chain.followers[2].due_ms = 0
+        await sender._serve(2)
+        while sender._lanes:
+            await asyncio.sleep(0)
+    assert (streams[0], sorted(streams[1:])) == (["1", "2"], [["1"], ["2"]])
+    assert [bool(kept.chain.followers[2].problem) for kept in sender._kept.values()] == [True, False]
+
+
 async def test_nobody_waits_for_who_has_nothing_to_say(monkeypatch: pytest.MonkeyPatch) -> None:
     """Root of an instance can hold a directory for ever, and so whoever looks through its files."""
     sender, sent, end = with_copies(1, 2, 3), list[str](), asyncio.Event()

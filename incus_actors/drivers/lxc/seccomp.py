@@ -27,7 +27,12 @@ delete_module errno 38
 #: Requests that make subvolumes of btrfs (the old and the new way, empty ones and snapshots): anybody may have them made in a directory of
 #: his, and none has the quota of the volume that it is in. Programs are told that it is no btrfs, and make directories.
 _SUBVOLUMES: Final = (0x5000940E, 0x50009418, 0x50009401, 0x50009417)
-_OWN: Final = "".join(f"ioctl errno 25 [1,{number},SCMP_CMP_MASKED_EQ,{0xFFFFFFFF}]\n" for number in _SUBVOLUMES)
+#: Those that let files share their data (FICLONE, FICLONERANGE, FIDEDUPERANGE), as copy_file_range does. The quota counts it once, but a move or a
+#: copy on another member gets all of it written out. Programs copy the bytes instead.
+_REFLINKS: Final = (0x40049409, 0x4020940D, 0xC0189436)
+_OWN: Final = "copy_file_range errno 38\n" + "".join(
+    f"ioctl errno 25 [1,{number},SCMP_CMP_MASKED_EQ,{0xFFFFFFFF}]\n" for number in (*_SUBVOLUMES, *_REFLINKS)
+)
 _CALL = re.compile(r"\[[a-z0-9_]+\]|[a-z0-9_]+( (errno [0-9]{1,4}|kill|trap|log|allow))?( \[[0-9a-zA-Z_,]+\])*")
 _ALLOWED: Final = "security.syscalls.allow"
 _DENY_KEYS: Final = ("security.syscalls.deny", "security.syscalls.deny_compat", "security.syscalls.deny_default")
@@ -59,6 +64,9 @@ def _lines(key: str, text: str, *, restricted: bool) -> str:
     for line in found:
         if not _CALL.fullmatch(line):
             raise BadRequestError(f"Invalid line in {key}: {line}")
-        if restricted and line.split()[0] == "ioctl":  # of two rules for a call, the wider one counts
-            raise BadRequestError(f'"ioctl" in {key} is forbidden in restricted projects')
+        if restricted and (call := line.split()[0]) in (
+            "ioctl",
+            "copy_file_range",
+        ):  # it could lift our rules for these
+            raise BadRequestError(f'"{call}" in {key} is forbidden in restricted projects')
     return "".join(f"{line}\n" for line in found)

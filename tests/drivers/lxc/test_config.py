@@ -242,6 +242,12 @@ def test_nobody_leaves_the_quota_of_its_disk_by_a_subvolume() -> None:
     for config in ({}, {"security.syscalls.deny_default": "false"}):
         assert set(denied) <= set(policy(config, restricted=True).splitlines())
     assert "ioctl" not in policy({})
+    shared = [
+        f"ioctl errno 25 [1,{number},SCMP_CMP_MASKED_EQ,4294967295]" for number in (0x40049409, 0x4020940D, 0xC0189436)
+    ]
+    assert {*shared, "copy_file_range errno 38"} <= set(policy({}, restricted=True).splitlines())
+    with pytest.raises(BadRequestError, match='"copy_file_range"'):
+        policy({"security.syscalls.allow": "copy_file_range"}, restricted=True)
     for key in ("allow", "deny"):
         with pytest.raises(BadRequestError, match=r'"ioctl" in security\.syscalls'):
             policy({f"security.syscalls.{key}": "read\nioctl log"}, restricted=True)

@@ -181,7 +181,7 @@ def _heartbeat(
         mine = instance_counts(kept).get(member_id, 0)
         types = shared.drivers.instances.types
         hooks = tuple((hook.name, hook.kind, hook.deadline_ms, hook.refuses) for hook in shared.hooks.own())
-        copies = sender.exposed(), sender.stuck()
+        copies = sender.exposed(), sender.stuck(), sender.confirmed()
         return OwnFacts(member_id, status.applied, mine, mine, status.leader, status.disk_full, types, hooks, *copies)
 
     tick = gathered(lambda: shared.actors.ref(HEARTBEAT_PATH).tell(Tick()), SETTLE_S)

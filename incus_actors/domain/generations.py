@@ -63,6 +63,13 @@ def newest(names: Iterable[str]) -> str:
     return found if position(found) >= (0, 0) else ""
 
 
+def is_forgotten(confirmed: str, there: str) -> bool:
+    """Return whether a member whose newest generation is `there` ("": none) has lost the one that it had `confirmed` ("": nothing is known):
+    its disk has lied about a sync, or somebody has removed it. Nobody can tell what such a copy lacks."""
+    another = bool(there) and there.partition("@")[0] != confirmed.partition("@")[0]  # ids are used again
+    return not another and position(there) < position(confirmed)
+
+
 class Part(Struct, frozen=True):
     """A generation that is to be sent as the difference to `before`, "" for all of it."""
 

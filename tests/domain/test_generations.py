@@ -2,12 +2,15 @@
 
 from __future__ import annotations
 
+import pytest
+
 from incus_actors.clock import Moment
 from incus_actors.domain.generations import (
     STUCK_MS,
     UNREACHED,
     Chain,
     Part,
+    is_forgotten,
     key_of,
     newest,
     of,
@@ -222,3 +225,18 @@ def test_a_snapshot_that_is_gone_is_not_waited_for() -> None:
     one.snapshots = {}
     send(one, 2)
     assert one.ages(at(5)) == {2: 4}
+
+
+@pytest.mark.parametrize(
+    ("confirmed", "there", "forgotten"),
+    [
+        ("7-a@3.10-x", "7-a@3.9-x", True),
+        ("7-a@3.10-x", "", True),
+        ("7-a@3.10-x", "7-a@3.10-x", False),
+        ("7-a@3.10-x", "7-a@4.1-x", False),
+        ("7-a@3.10-x", "7-b@0.1-x", False),
+        ("", "", False),
+    ],
+)
+def test_a_copy_that_has_less_than_it_has_confirmed(confirmed: str, there: str, forgotten: bool) -> None:
+    assert is_forgotten(confirmed, there) == forgotten

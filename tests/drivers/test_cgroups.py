@@ -16,6 +16,7 @@ from types import SimpleNamespace
 
 import pytest
 import stuck_kit
+from cluster_kit import until
 
 from incus_actors.drivers import cgroups
 from incus_actors.drivers.cgroups import CgroupLayout
@@ -286,8 +287,7 @@ def test_the_kernel_ends_what_is_in_a_group_and_has_no_more_of_them_than_it_may(
 
 FREEZER = Path("/sys/fs/cgroup/freezer")
 
-
-@pytest.mark.parametrize(
+HIERARCHIES = pytest.mark.parametrize(
     "layout",
     [
         pytest.param(
@@ -299,7 +299,37 @@ FREEZER = Path("/sys/fs/cgroup/freezer")
         ),
     ],
 )
+
+
 @pytest.mark.skipif(os.geteuid() != 0, reason="needs root")
+@HIERARCHIES
+async def test_what_the_guard_has_frozen_does_nothing_more(layout: CgroupLayout, tmp_path: Path) -> None:
+    """Not when the container's root thaws its own group, nor between the signal and its end (L15)."""
+    parent = f"incus-actors-test-{uuid.uuid4().hex}"
+    groups = LeaseGroups(SimpleNamespace(layout=layout, parent=parent, lxc_path=tmp_path))  # type: ignore[arg-type]
+    groups.make("x")
+    outer, inner, counted = f"{parent}/g-x", f"{parent}/g-x/c-x", tmp_path / "counted"
+    (layout.roots()[0] / inner).mkdir()
+    counter = subprocess.Popen(["sh", "-c", f"while :; do echo >> {counted}; done"])
+    try:
+        await until(counted.exists)
+        (layout.roots()[0] / inner / "cgroup.procs").write_text(str(counter.pid))
+        await until(lambda: cgroups.is_settled(layout, outer, True))
+        size = counted.stat().st_size
+        cgroups.set_frozen(layout, inner, False)
+        await asyncio.sleep(0.05)
+        await groups.kill("x")
+        assert counter.wait(20) == -signal.SIGKILL
+        assert counted.stat().st_size == size
+    finally:
+        counter.kill()
+        cgroups.set_frozen(layout, outer, False)
+        counter.wait()
+        assert cgroups.remove(layout, parent) == []
+
+
+@pytest.mark.skipif(os.geteuid() != 0, reason="needs root")
+@HIERARCHIES
 async def test_who_cant_be_frozen_is_killed(layout: CgroupLayout, tmp_path: Path) -> None:
     """He waited for a file system of the instance's own, which stood still: what others had taken over was never ended."""
     parent = f"incus-actors-test-{uuid.uuid4().hex}"

@@ -9,6 +9,7 @@ import select
 import shutil
 import signal
 import socket
+import subprocess
 import time
 from collections.abc import Callable
 from pathlib import Path
@@ -71,6 +72,18 @@ async def test_a_group_that_can_t_be_frozen_is_named(tmp_path: Path, group: Call
     here, gone = group("here"), tmp_path / "groups" / "gone" / "freezer.state"
     guard = Guard(tmp_path, "incus_actors_test")
     assert await guard.hold([Held(here, None), Held(gone, None)]) == {str(gone): "No such file or directory"}
+    guard.close()
+
+
+async def test_a_freezer_that_refuses_is_named_and_asked_again(tmp_path: Path, group: Callable[[str], Path]) -> None:
+    file, guard = group("bound"), Guard(tmp_path, "incus_actors_test")
+    await guard.hold([Held(file, moment().plus(60_000))])
+    file.unlink()
+    file.symlink_to("/dev/full")
+    assert await guard.hold([Held(file, moment())]) == {str(file): "No space left on device"}
+    (tmp_path / "mended").touch()
+    (tmp_path / "mended").replace(file)
+    await until(lambda: file.read_text() == "FROZEN")
     guard.close()
 
 
@@ -153,6 +166,9 @@ async def test_the_kernel_cuts_a_nic_behind_its_line(tmp_path: Path, group: Call
         await until(lambda: passes("inside", hwaddr))  # it is not this instance's any more
 
         await guard.hold([Held(file, moment(), (nic,))])
+        await until(lambda: not passes("inside", hwaddr))
+        subprocess.run(["nft", "flush", "ruleset"], check=True)  # as firewalls do when they are loaded again
+        assert await guard.hold([Held(file, moment(), (nic,))]) == {}
         await until(lambda: not passes("inside", hwaddr))
         for pid in guards(tmp_path):
             os.kill(pid, signal.SIGKILL)

@@ -58,6 +58,7 @@ class Beat(msgspec.Struct, frozen=True, array_like=True):
     alone: bool = False  #: it does not hear its leader: everybody is to tell it himself
     known: int = 0  #: the number of the last MembershipView that has come from its leader
     stuck: tuple[tuple[int, int], ...] = ()  #: (instance, who is to have a copy of it, and takes none)
+    confirmed: tuple[tuple[int, int, str], ...] = ()  #: (instance, who has a copy, the newest generation on his disk)
 
 
 @remote_message("heartbeat.view")
@@ -232,6 +233,11 @@ class HeartbeatTable:
             return []
         silent_ms = int((self._monotonic_s() - health.seen_at_s) * 1000)
         return [(instance_id, holder, age_ms + silent_ms) for instance_id, holder, age_ms in health.beat.exposed]
+
+    def confirmed(self, owner: int) -> dict[tuple[int, int], str]:
+        """Return (instance, member) → the newest generation that the member has confirmed to its owner, by what that one has said last."""
+        beat = self.last_beat(owner)
+        return {} if beat is None else {(instance_id, holder): name for instance_id, holder, name in beat.confirmed}
 
     def forget(self, keep: Iterable[int]) -> None:
         """Drop members that are no more."""

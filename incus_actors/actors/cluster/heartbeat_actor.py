@@ -68,6 +68,7 @@ class OwnFacts(msgspec.Struct, frozen=True):
     hooks: tuple[tuple[str, str, int, bool], ...] = ()
     exposed: tuple[tuple[int, int, int], ...] = ()
     stuck: tuple[tuple[int, int], ...] = ()
+    confirmed: tuple[tuple[int, int, str], ...] = ()
 
 
 class HeartbeatActor(Actor):
@@ -274,4 +275,5 @@ class HeartbeatActor(Actor):
             alone=alone,
             known=self._known,
             stuck=own.stuck,
+            confirmed=own.confirmed,
         )

@@ -28,7 +28,7 @@ from incus_actors.actors.runtime.actor import Actor, ChildSpec
 from incus_actors.clock import raw_ms
 from incus_actors.consensus.api import ConsensusStatus
 from incus_actors.consensus.commit import commit_if_current
-from incus_actors.domain.generations import position
+from incus_actors.domain.generations import is_forgotten, position
 from incus_actors.domain.instance_config import start_priority
 from incus_actors.domain.leases.flapping import Flapping
 from incus_actors.domain.leases.leases import LeaseState, Standing
@@ -226,16 +226,21 @@ class TakeoverActor(Actor):
             self._changed.set()
 
     async def _compare(self, wanted_of: Mapping[int, Standing]) -> None:
-        """Learn how far the copies of instances go that lose their member, where several others have one: the newest is to go on."""
+        """Learn how far the copies of instances go that lose their member, where that matters: the newest is to go on, and none that
+        has lost what it had confirmed (R6). Raises ApiError."""
         candidates = takeover_candidates(self._host.database(), self._host.consensus().status())
         there = {one.member_id for one in candidates if one.able}
         reached: dict[tuple[int, int], dict[int, tuple[int, int]]] = {}
         asked: dict[int, list[int]] = {}
+        confirmed: dict[tuple[int, int], str] = {}
+        for owner in {standing.owner for standing in wanted_of.values() if not standing.given}:
+            confirmed |= self._heartbeats.confirmed(owner)
         for instance_id, standing in wanted_of.items():
             reached[instance_id, standing.epoch] = {}
             holders = (standing.current & there) - {standing.owner}
-            for member in holders if len(holders) > 1 else ():
-                asked.setdefault(member, []).append(instance_id)
+            for member in holders:
+                if len(holders) > 1 or (instance_id, member) in confirmed:
+                    asked.setdefault(member, []).append(instance_id)
 
         async def ask(member: int, wanted: list[int]) -> None:
             try:
@@ -245,9 +250,19 @@ class TakeoverActor(Actor):
                 return
             for instance_id, name in zip(wanted, answer, strict=True):
                 reached[instance_id, wanted_of[instance_id].epoch][member] = position(name)
+                if is_forgotten(confirmed.get((instance_id, member), ""), name):
+                    await self._distrust(instance_id, wanted_of[instance_id], member)
 
         await asyncio.gather(*(ask(member, wanted) for member, wanted in asked.items()))
         self._reached.update(reached)
+
+    async def _distrust(self, instance_id: int, standing: Standing, member: int) -> None:
+        """Nobody goes on with this copy by himself: `incus-actors ha recover --accept-loss` does."""
+        _log.warning(
+            "%s has lost what it had confirmed of instance %d: check its disk", self._name(member), instance_id
+        )
+        kept = transactions.keep(instance_id, standing.owner, standing.epoch, member, self._host.now())
+        await self._commit(replace(kept, fence_term=self._term))
 
     async def _commit(self, transaction: Transaction) -> bool:
         return await commit_if_current(self._host.consensus(), transaction)

@@ -99,6 +99,11 @@ class CopySender:
         ages = {instance_id: kept.chain.ages(now) for instance_id, kept in self._kept.items()}
         return tuple((one, member, age_ms) for one, found in ages.items() for member, age_ms in found.items())
 
+    def confirmed(self) -> tuple[tuple[int, int, str], ...]:
+        """Return (instance, member, the newest generation that it has said to have on its disk) for every copy of ours."""
+        followers = ((one, *its) for one, kept in self._kept.items() for its in kept.chain.followers.items())
+        return tuple((one, member, follower.newest) for one, member, follower in followers if follower.newest)
+
     def stuck(self) -> tuple[tuple[int, int], ...]:
         """Return (instance, member) for every copy of ours that the leader had better place elsewhere."""
         return tuple(

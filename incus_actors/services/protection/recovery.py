@@ -18,7 +18,7 @@ from incus_actors.actors.copies.messages import PATH, Holds
 from incus_actors.actors.host import Host
 from incus_actors.actors.instances.recovery import begin_elsewhere, is_unfinished
 from incus_actors.actors.runtime.system import ActorSystem
-from incus_actors.domain.generations import position
+from incus_actors.domain.generations import is_forgotten, position
 from incus_actors.domain.leases.leases import Standing, waiting_ms
 from incus_actors.domain.leases.settings import behind_ms
 from incus_actors.domain.members import MemberState
@@ -71,7 +71,7 @@ class RecoveryService:
             )
         counts = cluster.instance_counts(self._host.database())
         best = max(held, key=lambda member: (position(held[member]), -counts.get(member, 0), -member))
-        lost_s = 0.0 if not held[best] else self._lost_s(record, best)
+        lost_s = 0.0 if not held[best] else self._lost_s(record, best, held[best])
         return Outlook(record.name, record.project, record.location, silent_s, names[best], lost_s)
 
     async def recover(self, project: str, name: str, target: str = "", *, accept_loss: bool = False) -> Outlook:
@@ -155,8 +155,10 @@ class RecoveryService:
         found = await asyncio.gather(*map(ask, others))
         return {member: generation for member, generation in found if generation is not None}
 
-    def _lost_s(self, record: InstanceRecord, member: int) -> float | None:
-        """Return what its member has last said of this copy: how old it was. A beat comes once a second."""
+    def _lost_s(self, record: InstanceRecord, member: int, generation: str) -> float | None:
+        """Return what its member has last said of this copy: how old it was. A beat comes once a second. None: nobody knows."""
+        if is_forgotten(self._heartbeats.confirmed(record.node_id).get((record.id, member), ""), generation):
+            return None
         beat = self._heartbeats.last_beat(record.node_id)
         exposed = () if beat is None else beat.exposed
         return next((ms / 1000 for one, holder, ms in exposed if (one, holder) == (record.id, member)), None)

@@ -119,7 +119,7 @@ def test_an_instance_outlives_its_server(
         return any(len(lives(member, "v1")) == begun + 1 for member in cluster.members if member is not broken)
 
     begun = 1
-    for how in ("cut", "stopped", "dead", "without a disk"):
+    for how in ("cut", "stopped", "dead", "without a disk", "dead while it is evacuated"):
         name = wait_for(protected, f"protection before a server is {how}", timeout_s=60)
         broken = next(member for member in cluster.members if member.name == name)
         number = cluster.members.index(broken) + 1
@@ -131,6 +131,12 @@ def test_an_instance_outlives_its_server(
                 cluster.network.cut(number)
             case "stopped":
                 broken.signal(signal.SIGSTOP)
+            case "dead while it is evacuated":  # its init doesn't listen, so that waits for the instance to stop
+                other = next(member for member in cluster.members if member is not broken)
+                state = partial(other.client.get, f"/1.0/cluster/members/{name}")
+                other.client.request("POST", f"/1.0/cluster/members/{name}/state", {"action": "evacuate"})
+                wait_for(lambda state=state: state()["status"] != "Online", "an evacuation")
+                power_cut(broken)
             case _:
                 power_cut(broken)
         wait_for(elsewhere, f"the instance runs though {name} is {how}", timeout_s=60)
@@ -144,6 +150,10 @@ def test_an_instance_outlives_its_server(
                 broken.signal(signal.SIGCONT)
             case _:
                 broken.start()
+        if how == "dead while it is evacuated":
+            broken.wait_until_ready(60)
+            wait_for(lambda state=state: state()["status"] == "Evacuated", "the evacuation ends", timeout_s=60)
+            other.client.request("POST", f"/1.0/cluster/members/{name}/state", {"action": "restore", "mode": "skip"})
         wait_for(cluster.healthy, f"{name} is back", timeout_s=60)
         begun += 1
 
@@ -152,13 +162,13 @@ def test_an_instance_outlives_its_server(
     for member in cluster.members:
         for life, moments in lives(member, "v1").items():
             whole.setdefault(life, []).extend(moments)
-    assert len(whole) == 5
+    assert len(whole) == 6
     times = sorted((min(moments), max(moments)) for moments in whole.values())
     for (_, end), (begin, _) in pairwise(times):
         assert end < begin, "two lives counted at the same time"
     incus = incus_on(cluster.members[0])
     current = incus("exec", "v1", "--", "cat", "/counted").split("\n")
-    assert len({line.partition(" ")[0] for line in current if line}) == 5, "each life went on from the one before"
+    assert len({line.partition(" ")[0] for line in current if line}) == 6, "each life went on from the one before"
     assert set(incus("exec", "v1", "--", "cat", "/data/begun").split()) == set(whole), "and so did its volume"
 
     # The next daemon goes on renewing what lets frames pass, also of a nic that names a network, and came after the start.

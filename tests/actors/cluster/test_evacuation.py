@@ -270,6 +270,16 @@ async def test_a_change_of_mind_brings_everyone_home(tmp_path, impatient):
         assert here.state(1) == MemberState.CREATED
 
 
+async def test_two_members_are_evacuated_at_once(tmp_path, impatient):
+    async with cluster(tmp_path) as here:
+        for number, name in ((1, "v1"), (1, "v2"), (2, "v3"), (2, "v4")):
+            await here.launch(number, name)
+        await asyncio.gather(here.change(1, "evacuate"), here.change(2, "evacuate"))
+        assert here.places() == dict.fromkeys(("v1", "v2", "v3", "v4"), "0")
+        await asyncio.gather(here.change(1, "restore"), here.change(2, "restore"))
+        assert here.places() == {"v1": "1", "v2": "1", "v3": "2", "v4": "2"}
+
+
 async def test_the_same_command_twice_follows_the_same_plan(tmp_path, impatient):
     async with cluster(tmp_path) as here:
         await here.launch(1, "v1")

@@ -164,12 +164,13 @@ async def test_what_is_attached_goes_along_also_when_another_member_was_chosen_m
 
 
 @pytest.mark.timeout(120)
-async def test_the_member_whose_copy_is_newest_goes_on(tmp_path: Path) -> None:
+async def test_the_member_whose_copy_is_newest_goes_on(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    """But none whose disk has lost what it had confirmed (R6): c3 goes to the one that is behind, and c4 nowhere."""
     async with machines(tmp_path, 4, clustered=True) as everybody:
         leader = await leader_of(everybody)
         owner, behind, ahead = (m for m in everybody if m is not leader)
         protections = [Protection(machine) for machine in everybody if machine is not owner]
-        instances = {7: "c1", 8: "c2"}
+        instances = {7: "c1", 8: "c2", 9: "c3", 10: "c4"}
         for number, name in instances.items():
             await leader.execute(
                 "INSERT INTO instances (id, node_id, name, architecture, type, ephemeral, creation_date, project_id)"
@@ -199,6 +200,11 @@ async def test_the_member_whose_copy_is_newest_goes_on(tmp_path: Path) -> None:
                     machine.server.consensus.member_id,
                     topic="leases",
                 )
+        ids = {machine: machine.server.consensus.member_id for machine in (owner, behind, ahead)}
+        said = {(7, ahead): 10, (9, ahead): 11, (9, behind): 2, (10, ahead): 11, (10, behind): 3}
+        confirmed = {(i, ids[who]): f"{key_of(i, created)}@0.{number}-x" for (i, who), number in said.items()}
+        monkeypatch.setattr(HeartbeatTable, "confirmed", lambda _self, _owner: confirmed)
+        monkeypatch.setattr("incus_actors.actors.cluster.takeover.COMPARE_S", 30.0)
         for one in protections:
             await one.start()
         await leader.execute(
@@ -207,8 +213,10 @@ async def test_the_member_whose_copy_is_newest_goes_on(tmp_path: Path) -> None:
             topic="leases",
         )
         has = "SELECT node_id FROM instances WHERE id = ?"
-        for instance in instances:
-            await until(lambda i=instance: leader.database.scalar(has, (i,)) != owner.server.consensus.member_id, 30)
-            assert leader.database.scalar(has, (instance,)) == ahead.server.consensus.member_id
+        for instance, goes_to in ((7, ahead), (8, ahead), (9, behind)):
+            await until(lambda i=instance: leader.database.scalar(has, (i,)) != ids[owner], 30)
+            assert leader.database.scalar(has, (instance,)) == ids[goes_to]
+        assert leader.database.scalar(has, (10,)) == ids[owner]
+        assert {row.state for row in leases.copies(leader.database) if row.instance_id == 10} == {"kept"}
         for one in protections:
             one.close()

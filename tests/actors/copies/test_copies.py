@@ -14,7 +14,7 @@ from incus_actors.domain.leases import concerns
 from incus_actors.domain.leases.concerns import Concern
 from incus_actors.domain.leases.leases import STATE
 from incus_actors.drivers.base import DriverError
-from incus_actors.errors import BadRequestError
+from incus_actors.errors import BadRequestError, MemberError
 from incus_actors.model.instances import InstanceSnapshotsPost, InstanceStatePut
 from incus_actors.model.volumes import BackupsPost, SnapshotsPost, VolumesPost
 from incus_actors.services.protection.lost import LostVolumes
@@ -108,6 +108,7 @@ async def test_a_copy_follows_begins_elsewhere_and_is_followed_by_the_old_one(tm
         await until(lambda: follows(second))
         sent = owner.storage.generations.sent
         assert [before for _, before in sent] == ["", sent[0][0]], "nothing travels while nothing changes"
+        await until(lambda: protections[first].sender.confirmed() == ((1, second, sent[1][0]),))
 
         target = leader.server.identity.location
         seldom = {"user.actors.ha": "copy", "user.actors.ha.targets": f"{target}, @none", "user.actors.ha.aim": "1h"}
@@ -168,6 +169,8 @@ async def test_a_copy_follows_begins_elsewhere_and_is_followed_by_the_old_one(tm
         await until(lambda: leader.server.heartbeats.sighting(first, me).age_s > 4)
         with pytest.raises(BadRequestError, match="lacks an unknown time"):
             await recovery.recover("default", "c2")
+        with pytest.raises(MemberError, match="Other members have copies of its instances, which would be removed"):
+            await leader.server.cases.removal.remove(owner.server.identity.location, force=True)
         found = await recovery.recover("default", "c2", accept_loss=True)
         new = next(m for m in others if m.server.identity.location == found.goes_to)
         assert "c2" in new.driver.running

@@ -8,10 +8,10 @@ from typing import Any, cast
 
 import pytest
 
-from incus_actors.actors.copies.holder import CopyHolder
-from incus_actors.actors.copies.messages import Follow, Have
+from incus_actors.actors.copies.holder import ANOTHER, NOT_OURS, CopyHolder
+from incus_actors.actors.copies.messages import Follow, Have, Wanted
 from incus_actors.drivers.base import DriverError, RunStatus
-from incus_actors.drivers.storage.specs import PoolSpec, VolumeSpec
+from incus_actors.drivers.storage.specs import PoolSpec, Usage, VolumeSpec
 from incus_actors.errors import MemberError, MemberUnreachableError
 from incus_actors.state.queries import instances as queries
 from incus_actors.state.queries import leases
@@ -127,3 +127,39 @@ async def test_an_owner_that_dies_while_it_sends_is_worth_one_line(monkeypatch: 
     with pytest.raises(MemberUnreachableError, match="isn't ready"):
         await holder.follow(1, Follow("x", "local", []))
     assert [(record.levelname, record.exc_info) for record in caplog.records] == [("WARNING", None)]
+
+
+def holding(monkeypatch: Any, *, used_bytes: int = 0, given: bool = False) -> CopyHolder:
+    """Return a member that is to have a copy of instance 7, which member 1 owns in epoch 3. Whoever gets as far as sending fails the test."""
+
+    async def pool_usage(_pool: object) -> Usage:
+        return Usage(used_bytes=used_bytes, total_bytes=100 << 30)
+
+    def fetch(*_: object) -> None:
+        raise AssertionError("it is taken in")
+
+    host = SimpleNamespace(storage={"btrfs": SimpleNamespace(pool_usage=pool_usage)}, location=lambda: "m2")
+    holder = CopyHolder(cast(Any, host), cast(Any, None), cast(Any, fetch))
+    monkeypatch.setattr(holder, "_pool", lambda name: (PoolSpec(name, "btrfs"), None))
+    monkeypatch.setattr(holder, "_ours", lambda: {7: SimpleNamespace(owner=1, epoch=3, given=given)})
+    return holder
+
+
+def follow(instance_id: int, epoch: int) -> Follow:
+    return Follow("x", "local", [Wanted(instance_id, epoch, "7-a@3.2-x", "7-a@3.1-x", [])])
+
+
+async def test_generations_are_taken_from_the_owner_of_this_epoch_only(monkeypatch: Any) -> None:
+    """R1: an old owner that is back goes on sending."""
+    holder = holding(monkeypatch)
+    assert await holder._follow(1, follow(7, 2)) == [ANOTHER]
+    assert await holder._follow(3, follow(7, 3)) == [ANOTHER]
+    assert await holder._follow(1, follow(8, 3)) == [NOT_OURS]
+    assert await holding(monkeypatch, given=True)._follow(1, follow(7, 3)) == [ANOTHER]
+
+
+async def test_a_full_disk_takes_no_copies_until_there_is_room(monkeypatch: Any) -> None:
+    full = await holding(monkeypatch, used_bytes=99 << 30)._follow(1, follow(7, 3))
+    assert full == ['the disk of storage pool "local" on m2 is full']
+    with pytest.raises(AssertionError, match="it is taken in"):
+        await holding(monkeypatch, used_bytes=50 << 30)._follow(1, follow(7, 3))

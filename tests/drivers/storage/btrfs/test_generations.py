@@ -11,6 +11,7 @@ from contextlib import aclosing
 from pathlib import Path
 
 import pytest
+from drivers_kit import stream
 
 from incus_actors.drivers.base import DriverError
 from incus_actors.drivers.storage.btrfs.driver import BtrfsStorage
@@ -156,6 +157,64 @@ async def test_what_does_not_come_whole_was_never_there(sides) -> None:
     assert [line for line in await new.driver.reconcile(new.pool) if "half" in line]
     assert await new.driver.generations.there(new.pool) in ([], ["v@1"])
     await new.driver.delete_pool(new.pool)
+
+
+async def test_a_stream_may_break_anywhere(sides) -> None:
+    old, new = sides
+    await old.driver.create_volume(old.volume("v"))
+    await old.capture(Subject(old.volume("v"), "", "v@1"))
+    await send(old, new, ("v@1", ""))
+    old.file("v").write_text("2")
+    await old.capture(Subject(old.volume("v"), "v@1", "v@2"))
+    whole = b"".join([chunk async for chunk in old.driver.generations.difference(old.pool, "v@2", "v@1")])
+
+    async def until(end: int):
+        yield "v@2", stream(whole[:end])
+
+    ends, at = [1], 17  # behind the header of the stream, commands follow: length, 6 more bytes, content
+    while at < len(whole):
+        ends += [at, at + 7]
+        at += 10 + int.from_bytes(whole[at : at + 4], "little")
+    assert len(ends) > 10
+    for end in ends:
+        answer = (await new.driver.generations.take_in(new.pool, until(end)))["v@2"]
+        assert answer, end
+        assert sorted(path.name for path in new.place.iterdir()) == ["v@1"], end
+    assert await send(old, new, ("v@2", "v@1")) == {"v@2": ""}
+
+
+async def test_nothing_is_built_on_a_copy_that_somebody_has_changed(sides) -> None:
+    old, new = sides
+    await old.driver.create_volume(old.volume("v"))
+    old.file("v").write_text("1")
+    await old.capture(Subject(old.volume("v"), "", "v@1"))
+    await send(old, new, ("v@1", ""))
+    subprocess.run(["btrfs", "property", "set", "-f", new.place / "v@1", "ro", "false"], check=True)
+    (new.place / "v@1/file").write_text("by hand")
+    assert await new.driver.generations.there(new.pool) == []
+    await old.capture(Subject(old.volume("v"), "v@1", "v@2", always=True))
+    assert (await send(old, new, ("v@2", "v@1")))["v@2"]
+    assert await send(old, new, ("v@2", "")) == {"v@2": ""}
+    assert (new.place / "v@2/file").read_text() == "1"
+
+
+async def test_there_and_back_ten_times_is_always_a_difference(sides) -> None:
+    old, new = sides
+    await old.driver.create_volume(old.volume("v"))
+    old.file("v").write_text("0")
+    await old.capture(Subject(old.volume("v"), "", "v@0"))
+    await send(old, new, ("v@0", ""))
+    for number in range(1, 21):
+        before, name = f"v@{number - 1}", f"v@{number}"
+        await old.driver.delete_volume(old.volume("v"))
+        await new.driver.generations.promote(new.pool, before, new.volume("v"), {})
+        assert new.file("v").read_text() == str(number - 1)
+        new.file("v").write_text(str(number))
+        await new.capture(Subject(new.volume("v"), before, name))
+        assert await send(new, old, (name, before)) == {name: ""}
+        for side in (old, new):
+            await side.driver.generations.drop(side.pool, [before])
+        old, new = new, old
 
 
 async def test_what_is_attached_is_part_of_every_generation(sides) -> None:

@@ -94,7 +94,7 @@ class Guests(Protocol):
 
 
 class LeaseGate(Protocol):
-    """What every start of an instance passes (actors/instances/leases.py)."""
+    """What every start of an instance passes (actors/leases/keeper.py)."""
 
     async def admit(self, record: InstanceRecord, spec: InstanceSpec) -> None:
         """Return when it may be started. Raises UnavailableError, DriverError."""

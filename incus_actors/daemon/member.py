@@ -15,9 +15,9 @@ from collections.abc import Mapping
 
 from incus_actors import __version__, lazy, service_manager
 from incus_actors.actors.instances.instances import StopAll
-from incus_actors.actors.instances.leases import LINGER_S
-from incus_actors.actors.instances.leases import PATH as LEASES_PATH
 from incus_actors.actors.instances.messages import Linger
+from incus_actors.actors.leases.keeper import LINGER_S
+from incus_actors.actors.leases.keeper import PATH as LEASES_PATH
 from incus_actors.consensus.storage import bootstrap
 from incus_actors.daemon.garbage import IdleCollector
 from incus_actors.daemon.loading import Preloader

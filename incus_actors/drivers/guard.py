@@ -1,6 +1,6 @@
 """The daemon's way to its guard (helpers/guard.py): starts it, tells it lines, hears what it has.
 
-Owns one connection; used by actors/instances/guarded.py. Must never say that the guard has a line before it has said so itself.
+Owns one connection; used by actors/leases/guarded.py. Must never say that the guard has a line before it has said so itself.
 """
 
 from __future__ import annotations

@@ -22,9 +22,9 @@ from incus_actors.actors.copies.messages import PATH
 from incus_actors.actors.copies.sender import CopySender
 from incus_actors.actors.copies.watch import ProtectionWatch
 from incus_actors.actors.instances.copies import SharedPools
-from incus_actors.actors.instances.leases import LeaseActor, LeaseKeeper
 from incus_actors.actors.instances.plans import InstancePlans
 from incus_actors.actors.instances.recovery import Beginnings, RecoveryPlans
+from incus_actors.actors.leases.keeper import LeaseActor, LeaseKeeper
 from incus_actors.actors.plans.actor import PlansActor
 from incus_actors.actors.plans.messages import PLANS_PATH
 from incus_actors.actors.runtime.actor import Actor, ChildSpec
@@ -43,7 +43,7 @@ from incus_actors.services.server.warnings import WarningKind, WarningService
 
 
 class Files:
-    """actors.instances.leases.Groups: a group is a directory, and what the guard writes into it can be read."""
+    """actors.leases.keeper.Groups: a group is a directory, and what the guard writes into it can be read."""
 
     table = "incus_actors_test_ha"
 

@@ -23,7 +23,7 @@ from incus_actors.actors.copies.messages import PATH as COPIES_PATH
 from incus_actors.actors.copies.messages import Newest
 from incus_actors.actors.copies.placement import NAME, CopyPlacementActor
 from incus_actors.actors.host import Host
-from incus_actors.actors.instances.lease_rows import LeaseRows
+from incus_actors.actors.leases.rows import LeaseRows
 from incus_actors.actors.runtime.actor import Actor, ChildSpec
 from incus_actors.clock import raw_ms
 from incus_actors.consensus.api import ConsensusStatus

@@ -17,7 +17,7 @@ from incus_actors.actors.copies.sender import CopySender
 from incus_actors.actors.copies.views import Rows, Said, wanting
 from incus_actors.actors.host import Host
 from incus_actors.actors.instances.copies import Copies
-from incus_actors.actors.instances.leases import LeaseKeeper
+from incus_actors.actors.leases.keeper import LeaseKeeper
 from incus_actors.consensus.commit import commit_if_current
 from incus_actors.consensus.core.types import RaftRole
 from incus_actors.domain.instance_config import is_false

@@ -1,6 +1,6 @@
 """The owner's half of the leases: which line the guard is to have for each instance, and what is proposed when (docs/ha.md 2).
 
-A pure state machine: whoever drives it (actors/instances/leases.py, the simulator) tells what the rows say, which proofs of contact came
+A pure state machine: whoever drives it (actors/leases/keeper.py, the simulator) tells what the rows say, which proofs of contact came
 and what the guard has confirmed, and does what it answers. It may be asked again at any time, and any of its proposals may be lost, late
 or come twice. Must never say that an instance is free while somebody may take it over.
 """

@@ -1,6 +1,6 @@
 """The control groups around those of containers under a lease: only the guard thaws them (docs/ha.md 4).
 
-Owns their making, their end, and the killing of what is frozen in them. Used by the lxc driver and by actors/instances/leases.py; must
+Owns their making, their end, and the killing of what is frozen in them. Used by the lxc driver and by actors/leases/keeper.py; must
 never thaw a group in which anything could go on.
 """
 

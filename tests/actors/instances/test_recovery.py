@@ -10,8 +10,8 @@ from typing import Any, cast
 import pytest
 
 from incus_actors.actors.instances import recovery
-from incus_actors.actors.instances.leases import LeaseKeeper
 from incus_actors.actors.instances.recovery import Beginnings
+from incus_actors.actors.leases.keeper import LeaseKeeper
 from incus_actors.domain.leases.leases import Standing
 from incus_actors.drivers.base import RunStatus
 from incus_actors.state.queries import instances, leases

@@ -1,6 +1,6 @@
 """What a member's daemon does about its instances, on top of the real core and the real rules.
 
-Owns one life of the daemon's main loop: actors/instances/leases.py and actors/cluster/takeover.py do the same with real machines. Every
+Owns one life of the daemon's main loop: actors/leases/keeper.py and actors/cluster/takeover.py do the same with real machines. Every
 step may come late, and any two of them may have a crash between them.
 """
 

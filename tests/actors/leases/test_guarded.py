@@ -17,9 +17,10 @@ from cluster_kit import until
 from copies_kit import Files, guards
 from memory_kit import MemoryDriver
 
-from incus_actors.actors.instances import guarded, leases
-from incus_actors.actors.instances.guarded import GuardedInstances
-from incus_actors.actors.instances.leases import LeaseKeeper
+from incus_actors.actors.leases import guarded
+from incus_actors.actors.leases import keeper as leases
+from incus_actors.actors.leases.guarded import GuardedInstances
+from incus_actors.actors.leases.keeper import LeaseKeeper
 from incus_actors.clock import moment
 from incus_actors.domain.leases.holder import Holder, Keep
 from incus_actors.drivers import guard

@@ -11,7 +11,7 @@ from typing import Any
 import pytest
 from state_kit import ScratchState
 
-from incus_actors.actors.instances.lease_rows import LeaseRows
+from incus_actors.actors.leases.rows import LeaseRows
 from incus_actors.clock import Moment
 from incus_actors.domain.leases.holder import Holder, NoLeaseError
 

@@ -17,9 +17,9 @@ from typing import Any, Final
 
 from incus_actors.actors.host import INSTANCES_PATH, Host
 from incus_actors.actors.instances.copies import CONCERNED, Copies, mode
-from incus_actors.actors.instances.guarded import HEAR_S, Groups, GuardedInstances
-from incus_actors.actors.instances.lease_rows import LeaseRows
 from incus_actors.actors.instances.messages import ActorFor, Linger, Resume
+from incus_actors.actors.leases.guarded import HEAR_S, Groups, GuardedInstances
+from incus_actors.actors.leases.rows import LeaseRows
 from incus_actors.actors.runtime.actor import Actor, Later
 from incus_actors.actors.runtime.system import ActorSystem
 from incus_actors.clock import Moment, moment

@@ -22,6 +22,7 @@ from msgspec.structs import replace
 
 from incus_actors import lazy
 from incus_actors.actors.instances import disks, idmaps
+from incus_actors.actors.leases.gate import LeaseGate, NoLeases
 from incus_actors.consensus.api import Consensus
 from incus_actors.consensus.commit import commit, conflict
 from incus_actors.domain.instance_config import is_true
@@ -91,46 +92,6 @@ class Guests(Protocol):
 
     def changed(self, record: InstanceRecord) -> None:
         """Its configuration or devices are others now."""
-
-
-class LeaseGate(Protocol):
-    """What every start of an instance passes (actors/leases/keeper.py)."""
-
-    async def admit(self, record: InstanceRecord, spec: InstanceSpec) -> None:
-        """Return when it may be started. Raises UnavailableError, DriverError."""
-
-    async def expect(self, instance_id: int, spec: InstanceSpec) -> None:
-        """Before devices are plugged in: have the nics of `spec` cut off, too, when its lease ends. Raises DriverError."""
-
-    async def ended(self, instance_id: int) -> None:
-        """Nothing of it runs here any more."""
-
-    def holds(self, instance_id: int) -> bool:
-        """Return whether it is frozen, and ended, when another member has begun it."""
-
-    def token(self) -> str:
-        """Return what names this daemon when it gives an instance away, "" while it may not."""
-
-
-class NoLeases:
-    """Nothing is ever taken over: tests, and the time before the daemon is built."""
-
-    async def admit(self, record: InstanceRecord, spec: InstanceSpec) -> None:
-        """Anything may start."""
-
-    async def expect(self, instance_id: int, spec: InstanceSpec) -> None:
-        """Nothing is cut off."""
-
-    async def ended(self, instance_id: int) -> None:
-        """Do nothing."""
-
-    def holds(self, instance_id: int) -> bool:
-        """Nobody holds anything."""
-        return False
-
-    def token(self) -> str:
-        """Nothing is given away by itself."""
-        return ""
 
 
 class NoGuests:

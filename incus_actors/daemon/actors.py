@@ -40,8 +40,9 @@ from incus_actors.actors.instances.arrivals import ARRIVALS_PATH, ArrivalsActor
 from incus_actors.actors.instances.copies import SharedPools
 from incus_actors.actors.instances.instances import InstancesSupervisor
 from incus_actors.actors.instances.states import InstanceStatesActor
+from incus_actors.actors.leases.actor import LeaseActor
 from incus_actors.actors.leases.keeper import PATH as LEASES_PATH
-from incus_actors.actors.leases.keeper import LeaseActor, LeaseKeeper
+from incus_actors.actors.leases.keeper import LeaseKeeper
 from incus_actors.actors.networks.messages import NETWORKS_PATH
 from incus_actors.actors.networks.network import NetworkActor
 from incus_actors.actors.plans.actor import PlansActor

@@ -24,7 +24,8 @@ from incus_actors.actors.copies.watch import ProtectionWatch
 from incus_actors.actors.instances.copies import SharedPools
 from incus_actors.actors.instances.plans import InstancePlans
 from incus_actors.actors.instances.recovery import Beginnings, RecoveryPlans
-from incus_actors.actors.leases.keeper import LeaseActor, LeaseKeeper
+from incus_actors.actors.leases.actor import LeaseActor
+from incus_actors.actors.leases.keeper import LeaseKeeper
 from incus_actors.actors.plans.actor import PlansActor
 from incus_actors.actors.plans.messages import PLANS_PATH
 from incus_actors.actors.runtime.actor import Actor, ChildSpec

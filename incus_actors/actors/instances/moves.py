@@ -207,8 +207,9 @@ class MovePlans:
         """Let the copy become the instance that the target has already: only the last difference travels. None: it has none that would do, and
         nothing was touched. What is left here is the next copy."""
         host, database = self._host, self._host.database()
-        token, standing = host.leases.token(), leases.standing(database, record.id)
-        if not token or standing is None or not self._has_or_gets_copy(record, to):
+        token = await host.leases.token() if self._has_or_gets_copy(record, to) else ""
+        standing = leases.standing(database, record.id)
+        if not token or standing is None:
             return None
         volumes = going(database, record.id, to)
         await self._system.ref(ARRIVALS_PATH, to).ask(Expect(record.id, volume.pool.name), deadline_s=EXPECT_S)

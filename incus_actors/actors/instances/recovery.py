@@ -181,7 +181,7 @@ class RecoveryPlans:
         """Kill it here, and give it away. Nobody starts it in between: the plan has it to itself."""
         host, target = self._host, int(work.details[TO])
         await ask_instance(self._system, work.subject_id, Settle())  # a start that was under way has made it run by now
-        record, token = host.record(work.subject_id), host.leases.token()
+        token, record = await host.leases.token(), host.record(work.subject_id)
         standing = queries.standing(host.database(), record.id)
         if not token or standing is None or target not in standing.current:
             raise ConflictError("Its copy is not known to be current")

@@ -1,6 +1,6 @@
 """Keeps this member's instances under their leases (docs/ha.md 2, 4): asks for proofs, tells the guard, proposes what the rules say.
 
-Owns LeaseKeeper, which every start of an instance passes, and the actor that runs it. What is decided is `domain/leases/holder.py`'s. As
+Owns LeaseKeeper, which every start of an instance passes. What is decided is `domain/leases/holder.py`'s. As
 long as nobody wants an instance to be taken over, and none ever was bound here, it does nothing at all. Must never let anything run of
 which the guard has not said that it has its line.
 """
@@ -17,10 +17,9 @@ from typing import Any, Final
 
 from incus_actors.actors.host import INSTANCES_PATH, Host
 from incus_actors.actors.instances.copies import CONCERNED, Copies, mode
-from incus_actors.actors.instances.messages import ActorFor, Linger, Resume
+from incus_actors.actors.instances.messages import ActorFor, Resume
 from incus_actors.actors.leases.guarded import HEAR_S, Groups, GuardedInstances
 from incus_actors.actors.leases.rows import LeaseRows
-from incus_actors.actors.runtime.actor import Actor, Later
 from incus_actors.actors.runtime.system import ActorSystem
 from incus_actors.clock import Moment, moment
 from incus_actors.consensus.commit import TransactionConflictError, commit
@@ -48,6 +47,7 @@ PATH: Final = "leases"
 LOOK_S: Final = 0.1  #: changes that come together cost one look
 PROOF_S: Final = 0.2  #: a proof comes with the next heartbeat
 LINGER_S: Final = 1.5
+TOKEN_S: Final = 3.0
 START_S: Final = 10.0  #: a start waits so long for contact
 
 
@@ -182,10 +182,17 @@ class LeaseKeeper:
                     self._soon()
                     await asyncio.sleep(LOOK_S / 2)
 
-    def token(self) -> str:
-        """Return what names this daemon when it gives an instance away, "" while something that was proposed before may still happen."""
-        holder = self._holder
-        return holder.token if holder is not None and holder.settled else ""
+    async def token(self) -> str:
+        """See LeaseGate. A member that has never bound anything gets its first one now."""
+        until_s = time.monotonic() + TOKEN_S
+        while self._guarded is not None and time.monotonic() < until_s:
+            if self._holder is not None:
+                if self._holder.settled:
+                    return self._holder.token
+                self._holder.needs_token = True
+                self._soon()
+            await asyncio.sleep(LOOK_S / 2)
+        return ""
 
     # --- the loop -------------------------------------------------------------------------------------------
 
@@ -416,32 +423,3 @@ class LeaseKeeper:
             await actor.ask(Resume(), deadline_s=60)
         except ApiError as error:
             _log.warning("instance %s can't be started again: %s", record.name, error)
-
-
-class LeaseActor(Actor):
-    """Runs the keeper; a failure of its loop starts it anew, on the lines that the guard has."""
-
-    def __init__(self, host: Host, keeper: LeaseKeeper) -> None:
-        self._host = host
-        self._keeper = keeper
-        self._unsubscribe: Callable[[], None] | None = None
-
-    async def started(self) -> None:
-        """Follow the rows, and begin."""
-        self._unsubscribe = self._host.consensus().subscribe_applied(
-            lambda _index, topics: self._keeper.applied(topics)
-        )
-        self.context.run(self._keeper.run(), name="leases")
-
-    async def stopped(self, reason: str) -> None:
-        """Follow them no more. The guard lives on, with the lines that it has."""
-        if self._unsubscribe is not None:
-            self._unsubscribe()
-
-    async def receive(self, message: object) -> object:
-        """Only the daemon asks something, when it stops."""
-        match message:
-            case Linger():
-                return Later(self._keeper.linger())
-            case _:
-                return self.unhandled(message)

@@ -95,6 +95,7 @@ class Holder(Struct):
     lines: dict[int, Line] = field(default_factory=dict)
     token: str = ""
     certain: bool = False
+    needs_token: bool = False  #: to give an instance away, also if none was ever bound here
     _state: LeaseState = field(default_factory=LeaseState)
     _applied: int = 0
     _ages: Ages = field(default_factory=dict)
@@ -126,7 +127,7 @@ class Holder(Struct):
     def idle(self) -> bool:
         """Whether nothing here needs a proof of contact: no instance is bound or has a line, and nothing is to be put right."""
         if not self.engaged:
-            return True
+            return not self.needs_token
         bound = any(found.owner == self.me and found.current for found in self._state.instances.values())
         return self.settled and not (bound or self.lines or self._promised or self._state.member(self.me).lost)
 
@@ -280,7 +281,7 @@ class Holder(Struct):
 
     def proposals(self, now: Moment) -> list[Proposal]:
         """Return what is to be proposed now. Each is to be followed by `decided`."""
-        wanted = self._may_bind and any(self._ages.values())
+        wanted = self.needs_token or (self._may_bind and any(self._ages.values()))
         if not self.settled:
             seen = self._state.member(self.me).token
             return [ExchangeToken(seen, self.token, self.lease_ms)] if self.engaged or wanted else []

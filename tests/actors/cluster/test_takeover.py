@@ -13,7 +13,8 @@ from instance_kit import Machine, machines, until
 from incus_actors.actors.cluster.heartbeat import HeartbeatTable
 from incus_actors.actors.cluster.takeover import TakeoverActor
 from incus_actors.actors.instances.messages import Linger
-from incus_actors.actors.leases.keeper import LeaseActor, LeaseKeeper
+from incus_actors.actors.leases.actor import LeaseActor
+from incus_actors.actors.leases.keeper import LeaseKeeper
 from incus_actors.actors.runtime.actor import ChildSpec
 from incus_actors.domain.generations import key_of
 from incus_actors.domain.leases.leases import STATE

@@ -227,3 +227,27 @@ async def test_a_copy_follows_begins_elsewhere_and_is_followed_by_the_old_one(tm
         await until(lambda: holder() == second, 60)
         for protection in protections.values():
             protection.close()
+
+
+async def test_a_member_that_has_never_bound_anything_moves_by_copies_too(tmp_path: Path) -> None:
+    """It had no token to give an instance away with: all of it travelled, and attached volumes could not go at all."""
+    async with machines(tmp_path, 2, clustered=True) as everybody:
+        for machine in everybody:
+            machine.storage.generations = Trees(machine.storage)
+        protections = [Protection(machine) for machine in everybody]
+        for protection in protections:
+            await protection.start()
+        await up_to_date(everybody)
+        owner, other = everybody
+        await owner.add_image()
+        await owner.volumes.life.create("local", "default", VolumesPost(name="data"))
+        attached(owner).write_text("1")
+        data = {"type": "disk", "path": "/data", "pool": "local", "source": "data"}
+        await owner.create("c1", config={"user.actors.ha": "copy"}, devices={"data": data}, start=True)
+        await until(lambda: leases.followers(owner.database, 1))
+        moves = owner.instances.moves
+        await moves.move(moves.to_member(1, other.server.consensus.member_id), ignore)
+        assert "c1" in other.driver.running
+        assert attached(other).read_text() == "1"
+        for protection in protections:
+            protection.close()

@@ -13,6 +13,7 @@ import logging
 import time
 from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
 from typing import TYPE_CHECKING
+from weakref import WeakValueDictionary
 
 from msgspec.structs import replace
 
@@ -49,11 +50,12 @@ class MetricsService:
         self._warnings = warnings
         self._lanes = lanes
         self._began_s = time.monotonic()
-        self._measuring = asyncio.Lock()  # scrapers that come together read one after the other
+        #: Scrapers of the same projects read one after the other; nobody waits for the silent machines of a project that isn't his
+        self._measuring: WeakValueDictionary[frozenset[str] | None, asyncio.Lock] = WeakValueDictionary()
 
     async def text(self, projects: Collection[str] | None) -> bytes:
         """Return everything in Prometheus' text format; instances of these projects only (None: all)."""
-        async with self._measuring:
+        async with self._measuring.setdefault(None if projects is None else frozenset(projects), asyncio.Lock()):
             with self._host.database().snapshot() as snapshot:
                 records = queries.all_of(snapshot, projects=projects, node_id=self._host.member_id())
                 pools = queries.volume_pools(snapshot, self._host.member_id())

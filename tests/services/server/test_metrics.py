@@ -1,0 +1,32 @@
+"""Who waits for whom when metrics are read."""
+
+from __future__ import annotations
+
+import asyncio
+
+from instance_kit import machines
+
+from incus_actors.services.server.metrics import MetricsService
+from incus_actors.tasks import spawn
+
+
+async def test_nobody_waits_for_the_scrapes_of_another_project(tmp_path, monkeypatch):
+    """A tenant with a silent machine asked fifteen times at once, and everybody else waited for half a minute."""
+    silent, answers = asyncio.Event(), asyncio.Event()
+
+    async def measured(*_):
+        if not silent.is_set():
+            silent.set()
+            await answers.wait()
+        return []
+
+    async with machines(tmp_path) as (machine,):
+        metrics = MetricsService(machine.host, operations=int, warnings=int, lanes=dict)
+        monkeypatch.setattr(metrics, "_measured", measured)
+        tenant = spawn(metrics.text(["p1"]), name="the tenant")
+        await silent.wait()
+        for projects in (None, ["p2"]):
+            assert b"incus_uptime_seconds" in await asyncio.wait_for(metrics.text(projects), 20)
+        assert not tenant.done()
+        answers.set()
+        await tenant

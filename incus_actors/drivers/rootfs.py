@@ -7,9 +7,11 @@ or wait at a pipe that somebody has put into the marker's place.
 
 from __future__ import annotations
 
+import asyncio
 import os
 import stat
 from pathlib import Path
+from weakref import WeakValueDictionary
 
 from incus_actors.drivers.base import DriverError
 from incus_actors.drivers.child import run_helper
@@ -28,6 +30,7 @@ class RootfsOwners:
 
     def __init__(self) -> None:
         self._idmapped: dict[str, bool] = {}
+        self._changing: WeakValueDictionary[Path, asyncio.Lock] = WeakValueDictionary()
 
     async def idmapped_mounts(self, directory: Path) -> bool:
         """Return whether the file system of `directory` can be mounted with an id map here; asks once."""
@@ -47,6 +50,10 @@ class RootfsOwners:
 
     async def ensure(self, volume: Path, base: tuple[int, int]) -> None:
         """Make the files' owners on disk start at `base`. An interrupted run is simply repeated."""
+        async with self._changing.setdefault(volume, asyncio.Lock()):  # a start and `incus file` may both ask
+            await self._ensure(volume, base)
+
+    async def _ensure(self, volume: Path, base: tuple[int, int]) -> None:
         marker = volume / MARKER
         current = await on_pool(_read_marker, marker)
         if current == base:

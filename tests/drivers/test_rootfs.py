@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import os
 import struct
 from pathlib import Path
@@ -159,3 +160,17 @@ async def test_the_probe_is_honest(tmp_path: Path) -> None:
     helper = RootfsOwners()
     assert isinstance(await helper.idmapped_mounts(tmp_path), bool)
     assert await helper.idmapped_mounts(Path("/proc")) is False
+
+
+async def test_two_who_ask_at_once_change_the_owners_once(tmp_path, monkeypatch):
+    """A start and `incus file` did it together, and one of them lost the marker that it was writing."""
+    shifts = []
+
+    async def shift(*given, **_):
+        shifts.append(given)
+
+    monkeypatch.setattr("incus_actors.drivers.rootfs.run_helper", shift)
+    monkeypatch.setattr("incus_actors.drivers.rootfs._open_to", lambda *_: None)
+    owners = RootfsOwners()
+    await asyncio.gather(*(owners.ensure(tmp_path, (1000, 1000)) for _ in range(2)))
+    assert (len(shifts), owners.on_disk(tmp_path)) == (1, (1000, 1000))

@@ -24,6 +24,7 @@ from incus_actors.actors.storage.messages import CreateSnapshot, DeleteSnapshot
 from incus_actors.drivers.base import DriverError
 from incus_actors.drivers.storage.base import CHANGES, DISK_FILE, RAW, ROUND, TAR, choose_form
 from incus_actors.drivers.storage.path_storage import tar_of
+from incus_actors.drivers.storage.pool_threads import on_pool
 from incus_actors.drivers.storage.specs import VolumeSpec
 from incus_actors.drivers.storage.tar_changes import changes_of
 from incus_actors.drivers.storage.volume_frames import Head, pack
@@ -142,16 +143,16 @@ class Departure(Struct):
         if self._notes is None:
             self._notes = await asyncio.to_thread(_fresh_notes, self.work)
         async with driver.readable(self.volume, "") as path:
-            files = self._without_disk(path) if self.mirrored else changes_of(path, self._notes, still=not item)
+            files = await self._without_disk(path) if self.mirrored else changes_of(path, self._notes, still=not item)
             async with contextlib.aclosing(files) as chunks:
                 while (piece := await self._next_of(chunks)) is not None:
                     yield piece
 
-    def _without_disk(self, path: Path) -> AsyncGenerator[bytes, None]:
+    async def _without_disk(self, path: Path) -> AsyncGenerator[bytes, None]:
         """Return a tar of a machine's volume with an empty disk of the same size. Raises OSError."""
-        empty = self.work / DISK_FILE
+        empty, size = self.work / DISK_FILE, (await on_pool((path / DISK_FILE).stat)).st_size
         empty.touch(mode=0o600)
-        os.truncate(empty, (path / DISK_FILE).stat().st_size)
+        os.truncate(empty, size)
         return tar_of(path, without=(DISK_FILE,), besides=empty)
 
     async def _next_of(self, chunks: AsyncGenerator[bytes, None]) -> bytes | None:

@@ -7,7 +7,7 @@ other work of the daemon.
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable
+from collections.abc import Awaitable, Callable
 from concurrent.futures import ThreadPoolExecutor
 from functools import partial
 from pathlib import Path
@@ -28,10 +28,18 @@ async def on_pool(work: Callable[P, R], /, *given: P.args, **named: P.kwargs) ->
     A caller that is cancelled waits for the call, so that its cleanup doesn't overtake it; but only for CANCELLED_S.
     """
     call = asyncio.get_running_loop().run_in_executor(_threads, partial(work, *given, **named))
+    return await to_the_end(call, CANCELLED_S)
+
+
+async def to_the_end(work: Awaitable[R], within_s: float = 60.0) -> R:
+    """Return the result of a step that must not be left half done. A cancelled caller still waits for it, `within_s` at most."""
+    step = asyncio.gather(work)
     try:
-        return await asyncio.shield(call)
+        return (await asyncio.shield(step))[0]
     except asyncio.CancelledError:
-        await asyncio.wait([asyncio.gather(call, return_exceptions=True)], timeout=CANCELLED_S)
+        await asyncio.wait(
+            [asyncio.gather(step, return_exceptions=True)], timeout=within_s
+        )  # the cancellation is the news
         raise
 
 

@@ -23,7 +23,7 @@ OF_POOLS = re.compile(
     r"(drivers|actors)/storage/(?!backup_files|spool|zfs/tools)|drivers/(rootfs|templates|disk_room|images/(pack|unpack|metadata)|qemu/memory)\.py"
 )
 #: Anywhere else, a path that is made of one of these.
-IN_A_POOL = re.compile(r"\.(volume_dir|rootfs|volume_path|snapshot_path|disk_path|pool_path)\b")
+IN_A_POOL = re.compile(r"\.(volume_dir|rootfs|volume_path|snapshot_path|disk_path|pool_path)\b|DISK_FILE")
 OF_PATHS = re.compile(
     r"exists|is_(dir|file|symlink|block_device|mount)|l?stat|(mk|rm|iter)dir|unlink|rename|r?glob|(read|write)_(text|bytes)|touch|chmod"
     r"|readlink|(sym|hard)link_to|resolve|open|samefile"

@@ -27,7 +27,7 @@ from incus_actors.drivers.storage.btrfs.quotas import Quotas
 from incus_actors.drivers.storage.generations import DIRECTORY, Generations
 from incus_actors.drivers.storage.path_storage import PathStorage
 from incus_actors.drivers.storage.path_trees import DIRECTORIES
-from incus_actors.drivers.storage.pool_threads import listed, on_pool
+from incus_actors.drivers.storage.pool_threads import listed, on_pool, to_the_end
 from incus_actors.drivers.storage.sizes import too_much
 from incus_actors.drivers.storage.specs import PoolSpec, Usage, VolumeSpec
 from incus_actors.durable import sync_directory
@@ -384,11 +384,11 @@ class BtrfsStorage(PathStorage):
             return
         path = self.volume_path(volume)
         frozen = trees.unfinished(path.parent, trees.SENDING)
-        await self.clone_tree(path, frozen, readonly=True)
         try:
+            await to_the_end(self.clone_tree(path, frozen, readonly=True))
             yield frozen
         finally:
-            await self.drop_tree(frozen)
+            await to_the_end(self.drop_tree(frozen))
 
     async def send(
         self, volume: VolumeSpec, snapshot: str, form: str, *, parent: str = ""

@@ -25,7 +25,7 @@ from incus_actors.drivers.storage import trees
 from incus_actors.drivers.storage.base import BACKUP, DISK_FILE, RAW, ROUND, TAR
 from incus_actors.drivers.storage.generations import Generations
 from incus_actors.drivers.storage.path_storage import take_tree, tar_of
-from incus_actors.drivers.storage.pool_threads import on_pool
+from incus_actors.drivers.storage.pool_threads import on_pool, to_the_end
 from incus_actors.drivers.storage.raw_stream import read_disk, write_disk
 from incus_actors.drivers.storage.sizes import check_beside, enlarge, fit, own_size, wanted_size
 from incus_actors.drivers.storage.specs import PoolSpec, Usage, VolumeSpec
@@ -269,15 +269,15 @@ class ZfsStorage(ZfsPools):
                 yield f"{dataset}@{_SNAPSHOT}{snapshot}"
                 return
             name = f"{dataset}@sending-{uuid.uuid4().hex}"
-            await tools.snapshot(name)
-            afterwards.push_async_callback(run, "zfs", "destroy", name)
+            afterwards.push_async_callback(lambda: to_the_end(tools.if_there("zfs", "destroy", name)))
+            await to_the_end(tools.snapshot(name))
             yield name
 
     @contextlib.asynccontextmanager
     async def readable(self, volume: VolumeSpec, snapshot: str) -> AsyncIterator[Path]:
         """Give a clone of a snapshot: the one that is named, or one of this moment."""
         async with self._frozen(volume, snapshot) as name, self._working(volume.pool) as (work, path):
-            await self._clone(name, work, path)
+            await to_the_end(self._clone(name, work, path))
             yield path
 
     async def send(

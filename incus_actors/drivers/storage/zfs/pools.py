@@ -22,7 +22,7 @@ from incus_actors.drivers.storage.base import RAW, TAR
 from incus_actors.drivers.storage.generations import DIRECTORY
 from incus_actors.drivers.storage.mounted_pools import MountedPools
 from incus_actors.drivers.storage.pool_paths import KINDS
-from incus_actors.drivers.storage.pool_threads import on_pool
+from incus_actors.drivers.storage.pool_threads import on_pool, to_the_end
 from incus_actors.drivers.storage.specs import PoolSpec, Usage, VolumeSpec
 from incus_actors.drivers.storage.zfs import tools
 from incus_actors.errors import BadRequestError
@@ -306,6 +306,9 @@ class ZfsPools(MountedPools):
         except OSError as error:
             raise DriverError(f"{error.strerror or error}: {error.filename or path}") from error
         finally:
-            if await tools.exists(dataset):
-                await self.destroy(dataset)
-            await on_pool(self._remove_mountpoint, path)
+            await to_the_end(self._end_work(dataset, path))  # a clone that stays keeps its volume from being deleted
+
+    async def _end_work(self, dataset: str, path: Path) -> None:
+        if await tools.exists(dataset):
+            await self.destroy(dataset)
+        await on_pool(self._remove_mountpoint, path)

@@ -22,6 +22,7 @@ from incus_actors.drivers.storage.btrfs.driver import BTRFS
 from incus_actors.drivers.storage.dir import DirStorage
 from incus_actors.drivers.storage.specs import PoolSpec, VolumeSpec
 from incus_actors.errors import MemberError
+from incus_actors.tasks import spawn
 
 from .btrfs_kit import custom, loops_of, run, subvolumes
 
@@ -475,3 +476,28 @@ async def test_the_space_of_a_deleted_volume_is_not_called_free_while_a_file_of_
     assert await driver.is_freed(volume)
     assert await driver.keeps_within(pool, "default", 0)
     assert run("btrfs", "subvolume", "list", "-d", driver.pool_path(pool)) == ""
+
+
+@pytest.mark.parametrize("step", ["clone_tree", "drop_tree"])
+async def test_a_reader_that_is_cancelled_leaves_no_snapshot(driver, pool, monkeypatch, step):
+    volume, real = custom(pool, "v"), getattr(driver, step)
+    await driver.create_volume(volume)
+
+    async def cancelled(*given, **named):
+        if step == "clone_tree":
+            await real(*given, **named)
+        reader.cancel()
+        await asyncio.sleep(0)
+        if step == "drop_tree":
+            await real(*given)
+
+    async def read():
+        async with driver.readable(volume, ""):
+            pass
+
+    monkeypatch.setattr(driver, step, cancelled)
+    reader = spawn(read(), name="reader")
+    await asyncio.wait([reader])
+    monkeypatch.undo()
+    assert reader.cancelled()
+    assert subvolumes(driver, pool) == ["custom/default_v"]

@@ -29,7 +29,7 @@ REQUEST, RESPONSE, RESET, SHUTDOWN, DATA, TAKEN, ASK = range(1, 8)
 HOST, STREAM = 2, 1
 WINDOW, WRAP = 256 << 10, 0xFFFFFFFF
 PART = 32 << 10
-STREAMS_MAX, WAITING_MAX = 64, 512
+STREAMS_MAX, WAITING_MAX = 80, 512  # a command has five streams
 FIRST_S = 60.0  # QEMU connects right after its start, or never
 
 

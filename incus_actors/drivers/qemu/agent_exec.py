@@ -98,16 +98,16 @@ class AgentExecSession:
             return  # the command doesn't read any more
 
     async def _follow(self, shown: list[asyncio.Task[None]]) -> None:
-        """The exit code can be had when all is read; a terminal's only after we have hung up."""
+        """Ask for the exit code while the command runs, which saves a round trip; a terminal's can be had only after we have hung up."""
         code = 128 + signals.SIGKILL
         try:
-            await asyncio.wait(shown)
             if self.interactive:
+                await asyncio.wait(shown)
                 await asyncio.gather(*(link.close() for link in self._sockets.values()))
-            ended = await self._agent.ask("GET", f"{self._url}/wait", within_s=_NEVER)
-            code = int(ended["metadata"]["return"]) & 0xFF
-        except (ApiError, KeyError, TypeError, ValueError):
-            pass  # the machine has stopped under it
+            with contextlib.suppress(ApiError, KeyError, TypeError, ValueError):  # the machine has stopped under it
+                ended = await self._agent.ask("GET", f"{self._url}/wait", within_s=_NEVER)
+                code = int(ended["metadata"]["return"]) & 0xFF
+            await asyncio.wait(shown)
         finally:
             if not self._exit.done():
                 self._exit.set_result(code)

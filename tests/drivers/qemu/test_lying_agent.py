@@ -90,7 +90,7 @@ async def silent(reader: asyncio.StreamReader, _writer: asyncio.StreamWriter) ->
 )
 async def test_commands(says: Says, text: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     if says is silent:
-        monkeypatch.setattr(agents, "ANSWER_S", 0.1)
+        monkeypatch.setitem(Agent.ask.__kwdefaults__, "within_s", 0.1)
     async with agent_that(says, tmp_path) as agent:
         with pytest.raises((DriverError, BadRequestError)) as refused:
             await AgentExecSession.begin(agent, ExecRequest(("true",), {}))

@@ -52,6 +52,7 @@ from incus_actors.domain.project_rules import restricted
 from incus_actors.drivers.base import DriverError
 from incus_actors.drivers.images.base import ImageFiles
 from incus_actors.drivers.storage.base import StorageDriver
+from incus_actors.drivers.storage.dir import DirStorage
 from incus_actors.drivers.storage.path_trees import PathTrees
 from incus_actors.drivers.storage.pool_paths import PoolPaths
 from incus_actors.drivers.storage.pool_threads import on_pool
@@ -160,7 +161,7 @@ class StorageActor(Actor):
             case RenameSnapshot(volume, snapshot, new):
                 return self._alone(self._driver(volume.pool).rename_snapshot(volume, snapshot, new), volume)
             case RestoreSnapshot(volume, snapshot):
-                return self._alone(self._driver(volume.pool).restore_snapshot(volume, snapshot), volume)
+                return self._alone(self._restore(self._driver(volume.pool), volume, snapshot), volume)
         return None
 
     def _of_volume(self, message: object) -> Coroutine[Any, Any, object] | None:
@@ -257,6 +258,15 @@ class StorageActor(Actor):
             await receiver.keep()
             if message.moves:
                 self.context.run(_tidy(stack.pop_all()), name="storage: what has helped a volume here")
+
+    async def _restore(self, driver: StorageDriver, volume: VolumeSpec, snapshot: str) -> None:
+        """Removing the old files of a directory takes longer than copying the new ones, and the instance would stand still for it."""
+        if not isinstance(driver, DirStorage):
+            await driver.restore_snapshot(volume, snapshot)
+            return
+        stack = AsyncExitStack()
+        await stack.enter_async_context(driver.restored(volume, snapshot))
+        self.context.run(_tidy(stack), name="storage: what a volume held before it was restored")
 
     # --- images that were unpacked once ---------------------------------------------------------------------
 

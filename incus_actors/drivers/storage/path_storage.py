@@ -281,6 +281,12 @@ class PathStorage(PathTrees):
 
     async def restore_snapshot(self, volume: VolumeSpec, snapshot: str) -> None:
         """Make the volume what the snapshot holds; all or nothing. Raises DriverError."""
+        async with self.restored(volume, snapshot):
+            pass
+
+    @contextlib.asynccontextmanager
+    async def restored(self, volume: VolumeSpec, snapshot: str) -> AsyncIterator[None]:
+        """Do the same before the block; what the volume held is removed after it."""
         path, source = self.volume_path(volume), self.snapshot_path(volume, snapshot)
         if not await on_pool(source.is_dir):
             raise DriverError(f'Snapshot "{snapshot}" of volume {volume.label} is missing')
@@ -288,6 +294,7 @@ class PathStorage(PathTrees):
             await self.clone_tree(source, incoming)
             await self.hold(volume, incoming, strict=False)
             await on_pool(trees.exchange, incoming, path)  # the old one is dropped as unfinished
+            yield
 
     async def size_min(self, volume: VolumeSpec, snapshot: str) -> int:
         """See StorageDriver: files have a limit, that can be any; a disk has its size."""

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import os
+from contextlib import asynccontextmanager
 
 import pytest
 from instance_kit import machines, served, until
@@ -142,15 +143,17 @@ async def test_going_back_is_finished_after_a_crash_between_two_volumes(machine,
     write(machine, "old")
     await api("POST", ALL, {"name": "s1"})
     write(machine, "new")
-    restore, reached = machine.storage.restore_snapshot, asyncio.Event()
+    restore, reached = machine.storage.restored, asyncio.Event()
 
+    @asynccontextmanager
     async def hanging(volume, name):
         if volume.name == "logs" and not reached.is_set():
             reached.set()
             await asyncio.Event().wait()
-        await restore(volume, name)
+        async with restore(volume, name):
+            yield
 
-    monkeypatch.setattr(machine.storage, "restore_snapshot", hanging)
+    monkeypatch.setattr(machine.storage, "restored", hanging)
     asking = spawn(api("PUT", ONE, {"restore": "s1"}), name="a restoration")
     await reached.wait()
     await machine.restart()

@@ -23,6 +23,7 @@ from incus_actors.actors.storage.messages import (
     DeleteVolume,
     PoolUsage,
     RenameVolume,
+    RestoreSnapshot,
 )
 from incus_actors.drivers.base import DriverError
 from incus_actors.drivers.storage.specs import PoolSpec, VolumeSpec
@@ -262,3 +263,21 @@ async def test_unpacked_images_go_under_the_lock_of_those_who_use_them(machine):
     image = VolumeSpec(PoolSpec("local", "slow"), "2c26", kind="image")
     await machine.server.actors.ref(STORAGE_PATH).ask(DeleteVolume(image), deadline_s=5)
     assert (gone, slow.busy) == ([("local", "2c26")], [])
+
+
+async def test_a_restore_does_not_wait_for_the_old_files_to_go(machine, monkeypatch):
+    storage, actor = machine.storage, machine.server.actors.ref(STORAGE_PATH)
+    one, may_go, drop = VolumeSpec(PoolSpec("local", "dir"), "v"), asyncio.Event(), storage.drop_tree
+    path = await storage.create_volume(one)
+    await storage.create_snapshot(one, "s")
+    (path / "later").touch()
+
+    async def slowly(tree: Path) -> None:
+        await may_go.wait()
+        await drop(tree)
+
+    monkeypatch.setattr(storage, "drop_tree", slowly)
+    await actor.ask(RestoreSnapshot(one, "s"), deadline_s=60)
+    assert not (path / "later").exists()
+    may_go.set()
+    await until(lambda: list(path.parent.iterdir()) == [path])

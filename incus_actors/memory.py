@@ -46,6 +46,12 @@ def give_back() -> None:
         _libc.malloc_trim(0)
 
 
+def untie(error: BaseException | None) -> None:
+    """Let an error that an object keeps forget where it arose. That is a cycle: the object's buffers would stay until the next collection."""
+    if error is not None:
+        error.__traceback__ = error.__context__ = None
+
+
 def _return_above(size: int) -> bool:
     return _tell(_M_TRIM_THRESHOLD, size) and _tell(_M_MMAP_THRESHOLD, size)
 

@@ -62,6 +62,13 @@ def helper_argv(name: str, *arguments: str) -> list[str]:
     return [sys.executable, "-I", "-S", "-B", str(_HELPERS / f"{name}.py"), *arguments]
 
 
+def lasting_helper_argv(name: str, *arguments: str) -> list[str]:
+    """Return the command of a helper that stays, and has a `main`. It is imported, so its bytecode is used: compiling it would take a MiB
+    that is never given back."""
+    code = f"import sys; sys.path.append({str(_HELPERS)!r}); import {name}; {name}.main()"
+    return [sys.executable, "-I", "-S", "-B", "-c", code, *arguments]
+
+
 class Watched:
     """A process that another one has started. `exit_code` is -1 while it runs, and 0 after it, as only its parent knows more; `wait` may be
     called by many. `pidfd` is closed at its end."""

@@ -19,6 +19,7 @@ from aiohttp import WSCloseCode, WSMsgType, hdrs, web
 
 from incus_actors.errors import BadRequestError, ForbiddenError, MemberError
 from incus_actors.gateway.channels import CHANNEL, ChannelSocket
+from incus_actors.memory import untie
 from incus_actors.tasks import spawn
 
 _log = logging.getLogger(__name__)
@@ -42,7 +43,9 @@ class _Socket(web.WebSocketResponse):
             with contextlib.suppress(ConnectionError):
                 await self.send_frame(b"", WSMsgType.CLOSE)
             self._close_transport()
-        return await super().close(code=code, message=message, drain=drain)
+        closed = await super().close(code=code, message=message, drain=drain)
+        untie(self.exception())
+        return closed
 
 
 async def accept_websocket(request: web.Request) -> web.WebSocketResponse:

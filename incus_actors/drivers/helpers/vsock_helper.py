@@ -5,18 +5,19 @@ memory; each connection to `agent.sock` becomes one to the agent's port inside. 
 daemon. The machine is a stranger: whatever it writes into its queues costs at most its own agent, and memory has an end.
 """
 
-# ruff: noqa: PTH108, PTH118, PTH123
-# plain os calls: no pathlib, helpers must start fast and stay small
+# ruff: noqa: PTH108, PTH118, PTH123, SIM105
+# One runs for each machine: pathlib, contextlib, collections, selectors and socket would make it a third larger
 
-import contextlib
+import _socket
 import mmap
 import os
-import selectors
-import socket
+import select
 import struct
 import sys
-from collections import deque
-from collections.abc import Callable
+
+TYPE_CHECKING = False
+if TYPE_CHECKING:
+    from collections.abc import Callable
 
 VERSION_1, PROTOCOL = 1 << 32, 1 << 30  # features of the device, of the way to talk
 QUEUES, CONFIGURATION = 1, 1 << 9  # features of the protocol
@@ -30,6 +31,7 @@ HOST, STREAM = 2, 1
 WINDOW, WRAP = 256 << 10, 0xFFFFFFFF
 PART = 32 << 10
 STREAMS_MAX, WAITING_MAX = 80, 512  # a command has five streams
+READ, WRITE = select.EPOLLIN, select.EPOLLOUT
 FIRST_S = 60.0  # QEMU connects right after its start, or never
 
 
@@ -110,10 +112,34 @@ class Ring:
             os.eventfd_write(self.call, 1)
 
 
+class Poll:
+    """Who is called when a descriptor is ready."""
+
+    def __init__(self) -> None:
+        self.epoll = select.epoll()
+        self.acts: dict[int, Callable[[int], None]] = {}
+
+    def watch(self, descriptor: int, events: int, act: "Callable[[int], None]") -> None:
+        """Call `act` with those of these events that there are, instead of what was wanted before."""
+        (self.epoll.modify if descriptor in self.acts else self.epoll.register)(descriptor, events)
+        self.acts[descriptor] = act
+
+    def forget(self, descriptor: int) -> None:
+        """Watch it no more."""
+        if self.acts.pop(descriptor, None) is not None:
+            self.epoll.unregister(descriptor)
+
+    def turn(self) -> None:
+        """Wait, and call who is ready. A hang-up is found out by reading or writing."""
+        for descriptor, events, act in [(*ready, self.acts[ready[0]]) for ready in self.epoll.poll()]:
+            if self.acts.get(descriptor) is act:  # an earlier one may have ended it; what changed comes again
+                act(READ | WRITE if events & ~(READ | WRITE) else events)
+
+
 class Stream:
     """One connection. Each side sends no more than the other has room for (`window`) beyond what that has `taken`."""
 
-    def __init__(self, device: "Device", port: int, link: socket.socket) -> None:
+    def __init__(self, device: "Device", port: int, link: _socket.socket) -> None:
         self.device, self.port, self.link = device, port, link
         self.sent = self.window = self.theirs = self.taken = self.told = 0
         self.inbox = bytearray()
@@ -129,28 +155,25 @@ class Stream:
     def watch(self) -> None:
         """Listen for what can be done now."""
         reading = self.open and not self.ending and self.credit > 0 and len(self.device.waiting) < WAITING_MAX
-        wanted = (selectors.EVENT_READ if reading else 0) | (selectors.EVENT_WRITE if self.inbox else 0)
-        selector = self.device.selector
+        wanted = (READ if reading else 0) | (WRITE if self.inbox else 0)
         if wanted == self.watched:
             return
-        if wanted and self.watched:
-            selector.modify(self.link, wanted, self.ready)
-        elif wanted:
-            selector.register(self.link, wanted, self.ready)
-        elif self.watched:
-            selector.unregister(self.link)
+        if wanted:
+            self.device.poll.watch(self.link.fileno(), wanted, self.ready)
+        else:
+            self.device.poll.forget(self.link.fileno())
         self.watched = wanted
 
     def ready(self, events: int) -> None:
         """The daemon's end can be written to, or has something."""
         try:
-            if events & selectors.EVENT_WRITE and self.inbox:
+            if events & WRITE and self.inbox:
                 done = self.link.send(self.inbox)
                 del self.inbox[:done]
                 self.taken = self.taken + done & WRAP
                 if self.taken - self.told & WRAP > WINDOW // 4:
                     self.send(TAKEN)
-            if events & selectors.EVENT_READ:
+            if events & self.watched & READ:
                 data = self.link.recv(max(1, min(self.credit, PART)))
                 if not data:
                     self.send(SHUTDOWN, flags=3)
@@ -200,12 +223,12 @@ class Stream:
 class Device:
     """The device of one machine."""
 
-    def __init__(self, cid: int, agent_port: int, selector: selectors.BaseSelector) -> None:
-        self.cid, self.agent_port, self.selector = cid, agent_port, selector
+    def __init__(self, cid: int, agent_port: int, poll: Poll) -> None:
+        self.cid, self.agent_port, self.poll = cid, agent_port, poll
         self.memory = Memory()
         self.rings = [Ring(self.memory), Ring(self.memory)]
         self.streams: dict[int, Stream] = {}
-        self.waiting: deque[bytes] = deque()
+        self.waiting: list[bytes] = []
         self.port = 1 << 20
 
     # -- packets --
@@ -222,13 +245,13 @@ class Device:
         """Put packets into the buffers that the machine has given; kernels differ in how long those are."""
         ring = self.rings[0]
         while self.waiting and (buffer := ring.take()):
-            packet, at = self.waiting.popleft(), 0
+            packet, at = self.waiting.pop(0), 0
             room = sum(len(piece) for piece in buffer[1]) - PACKET.size
             if room <= 0:
                 raise BrokenMachineError("buffers without room")
             if len(packet) - PACKET.size > room:
                 head, data = packet[: PACKET.size], packet[PACKET.size :]
-                self.waiting.appendleft(head[:24] + struct.pack("<I", len(data) - room) + head[28:] + data[room:])
+                self.waiting.insert(0, head[:24] + struct.pack("<I", len(data) - room) + head[28:] + data[room:])
                 packet = head[:24] + struct.pack("<I", room) + head[28:] + data[:room]
             for piece in buffer[1]:
                 part = packet[at : at + len(piece)]
@@ -265,7 +288,7 @@ class Device:
 
     # -- connections of the daemon --
 
-    def connect(self, link: socket.socket) -> None:
+    def connect(self, link: _socket.socket) -> None:
         """Begin a connection to the agent; without a driver in the machine there is nobody to connect to."""
         if not self.rings[0].running or len(self.streams) >= STREAMS_MAX:
             link.close()
@@ -277,19 +300,19 @@ class Device:
     def drop(self, stream: Stream) -> None:
         """End a connection."""
         if self.streams.pop(stream.port, None) is not None:
-            if stream.watched:
-                self.selector.unregister(stream.link)
+            self.poll.forget(stream.link.fileno())
             stream.link.close()
 
     # -- QEMU --
 
-    def message(self, link: socket.socket) -> bool:
+    def message(self, link: _socket.socket) -> bool:
         """Answer one message of QEMU; return whether there was one."""
-        head, descriptors, _, _ = socket.recv_fds(link, 12, REGIONS_MAX)
+        head, beside, _, _ = link.recvmsg(12, _socket.CMSG_LEN(4 * REGIONS_MAX))
+        descriptors = [number for *_, numbers in beside for number in memoryview(numbers).cast("i")]
         if len(head) < 12:
             return False
         what, _, size = struct.unpack("<III", head)
-        body = link.recv(size, socket.MSG_WAITALL) if size else b""
+        body = link.recv(size, _socket.MSG_WAITALL) if size else b""
         answer = self.answer(what, body, descriptors)
         if answer is not None:
             link.sendall(struct.pack("<III", what, ACKNOWLEDGED, len(answer)) + answer)
@@ -330,7 +353,7 @@ class Device:
         elif what == 12 and descriptors:
             self.stop(ring)
             ring.kick = descriptors[0]
-            self.selector.register(ring.kick, selectors.EVENT_READ, lambda _events: self.kicked(index))
+            self.poll.watch(ring.kick, READ, lambda _events: self.kicked(index))
         elif what == 13 and descriptors:
             if ring.call >= 0:
                 os.close(ring.call)
@@ -340,7 +363,7 @@ class Device:
     def stop(self, ring: Ring) -> None:
         """The machine's driver has gone, or begins anew: connections that it had are no more."""
         if ring.kick >= 0:
-            self.selector.unregister(ring.kick)
+            self.poll.forget(ring.kick)
             os.close(ring.kick)
             ring.kick = -1
             self.waiting.clear()
@@ -348,47 +371,47 @@ class Device:
                 self.drop(stream)
 
 
-def listen(path: str) -> socket.socket:
+def listen(path: str) -> _socket.socket:
     """Return a socket that listens at a path, whatever was there."""
-    with contextlib.suppress(FileNotFoundError):
+    try:
         os.unlink(path)
-    server = socket.socket(socket.AF_UNIX)
+    except FileNotFoundError:
+        pass
+    server = _socket.socket(_socket.AF_UNIX)
     server.bind(path)
     server.listen(STREAMS_MAX)
     return server
 
 
+def accept(server: _socket.socket) -> _socket.socket:
+    """Return the next connection, which blocks. Raises OSError."""
+    return _socket.socket(fileno=server._accept()[0])  # type: ignore[attr-defined]  # noqa: SLF001
+
+
+def serve(directory: str, cid: int, agent_port: int, told: int) -> None:
+    """Be the device until QEMU has gone; the descriptor `told` is closed when both sockets listen."""
+    poll = Poll()
+    device, ended = Device(cid, agent_port, poll), []
+    qemu, agent = listen(os.path.join(directory, "device.sock")), listen(os.path.join(directory, "agent.sock"))
+    with open(os.path.join(directory, "vsock.pid"), "wb") as file:
+        file.write(b"%d" % os.getpid())
+    os.close(told)
+    qemu.settimeout(FIRST_S)
+    link = accept(qemu)  # it blocks: whole messages, a few dozen in a machine's life
+
+    def spoken(_events: int) -> None:
+        if not device.message(link):
+            ended.append(True)
+
+    poll.watch(link.fileno(), READ, spoken)
+    poll.watch(agent.fileno(), READ, lambda _events: device.connect(accept(agent)))
+    while not ended:
+        poll.turn()
+
+
 def main() -> None:
-    """Run `<directory> <cid> <port of the agent> <descriptor>`; the descriptor is closed when both sockets listen."""
-    directory, cid, agent_port, told = sys.argv[1], *map(int, sys.argv[2:5])
-    selector = selectors.DefaultSelector()
-    device = Device(cid, agent_port, selector)
-    ended = []
-    with listen(os.path.join(directory, "device.sock")) as qemu, listen(os.path.join(directory, "agent.sock")) as agent:
-        with open(os.path.join(directory, "vsock.pid"), "w", encoding="ascii") as file:
-            file.write(str(os.getpid()))
-        os.close(told)
-        qemu.settimeout(FIRST_S)
-        try:
-            link, _ = qemu.accept()
-        except TimeoutError:
-            return
-        link.setblocking(True)  # whole messages, a few dozen in a machine's life
-
-        def spoken(_events: int) -> None:
-            if not device.message(link):
-                ended.append(True)
-
-        selector.register(link, selectors.EVENT_READ, spoken)
-        selector.register(agent, selectors.EVENT_READ, lambda _events: device.connect(agent.accept()[0]))
-        while not ended:
-            ready: list[tuple[selectors.SelectorKey, int]] = selector.select()
-            for key, events in ready:
-                act: Callable[[int], None] = key.data
-                if selector.get_map().get(key.fd) is key:  # an earlier one may have ended it; what changed comes again
-                    act(events)
-
-
-if __name__ == "__main__":
-    with contextlib.suppress(KeyboardInterrupt, BrokenPipeError, ConnectionResetError):
-        main()
+    """Run `<directory> <cid> <port of the agent> <descriptor>`."""
+    try:
+        serve(sys.argv[1], *map(int, sys.argv[2:5]))
+    except (KeyboardInterrupt, BrokenPipeError, ConnectionResetError, TimeoutError):
+        return  # QEMU has gone, or never came

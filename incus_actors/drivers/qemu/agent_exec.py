@@ -18,6 +18,7 @@ import aiohttp
 from incus_actors.drivers.base import DriverError, ExecRequest
 from incus_actors.drivers.qemu.agent import Agent
 from incus_actors.errors import ApiError
+from incus_actors.memory import untie
 from incus_actors.tasks import let_others, spawn
 
 CONTROL: Final = "control"
@@ -141,6 +142,8 @@ class AgentExecSession:
         for _, writer in self._pipes:
             writer.close()
         await asyncio.gather(*(link.close() for link in self._sockets.values()), return_exceptions=True)
+        for link in self._sockets.values():
+            untie(link.exception())
         if not self._exit.done():
             self._exit.set_result(128 + signals.SIGKILL)
         self._agent.refill()

@@ -95,6 +95,9 @@ def test_two_copies_always_have_a_generation_in_common() -> None:
         send(one, 2)  # the other one is slow
     assert one.kept_by(2) == sorted([common, newer])
     assert set(one.own) - set(one.surplus()) == {common, newer}
+    capture(one, 4)
+    send(one, 3)  # now each has a newest one that the other never gets
+    assert common in set(one.kept_by(2)) & set(one.kept_by(3))
 
 
 def test_what_somebody_may_have_who_is_away_stays() -> None:

@@ -15,7 +15,7 @@ GUARD = "incus_actors.drivers.helpers.guard_lines:Lines"
 
 @dataclass(frozen=True)
 class Broken:
-    """`seed`: of a run in which it leads to a violation; 0: none is known, the rule is tested by itself (tests/state/transactions)."""
+    """`seed`: of a run in which it leads to a violation; 0: a test of its own sees it (test_copies.py)."""
 
     rule: str
     what: str
@@ -87,12 +87,6 @@ LEASES = (
             "self._binding.discard(instance_id)",
             "self._promised = {k: v for k, v in self._promised.items() if k[0] != instance_id}",
         ),
-    ),
-    broken(
-        "L7",
-        "promises don't name the process that made them",
-        0,
-        (f"{ROWS}make_current", "_token_is(owner, token), ", ""),
     ),
     broken(
         "L7",

@@ -10,7 +10,7 @@ from .leases import LEASES, Broken
 from .mutation import switched_on
 
 
-@pytest.mark.parametrize("bug", [bug for bug in LEASES if bug.seed], ids=lambda bug: f"{bug.rule}-{bug.what}")
+@pytest.mark.parametrize("bug", LEASES, ids=lambda bug: f"{bug.rule}-{bug.what}")
 def test_a_broken_rule_is_seen(bug: Broken) -> None:
     with switched_on(bug.mutant):
         found = run_seed(bug.seed)

@@ -23,6 +23,7 @@ from incus_actors.actors.leases.guarded import GuardedInstances
 from incus_actors.actors.leases.keeper import LeaseKeeper
 from incus_actors.clock import moment
 from incus_actors.domain.leases.holder import Holder, Keep
+from incus_actors.domain.leases.settings import Settings
 from incus_actors.drivers import guard
 from incus_actors.errors import UnavailableError
 from incus_actors.tasks import spawn
@@ -105,6 +106,22 @@ async def test_the_guard_knows_a_nic_before_it_is_made(groups: Files, monkeypatc
         await keeper.expect(BOUND.id, ["veth0", "veth1"])
     await keeper.expect(FREE.id, ["veth2"])
     assert told == [(line, ["veth0"]), (line, ["veth0", "veth1"])]
+
+
+def test_nothing_is_bound_with_two_voters_a_wrong_clock_or_when_it_is_switched_off() -> None:
+    """L17, and assumption A1."""
+
+    def may_bind(*voter_sets: set[int], clocks: tuple[int, ...] = (), armed: bool = True) -> bool:
+        status = SimpleNamespace(configuration=SimpleNamespace(voter_sets=lambda: voter_sets))
+        host: Any = SimpleNamespace(consensus=lambda: SimpleNamespace(status=lambda: status))
+        keeper = LeaseKeeper(host, None, None, None)  # type: ignore[arg-type]
+        keeper.clocks, keeper._settings = lambda: list(clocks), Settings(armed=armed)
+        return keeper._may_bind()
+
+    assert may_bind({1, 2, 3})
+    assert not may_bind({1, 2, 3}, {1, 2})
+    assert not may_bind({1, 2, 3}, clocks=(2,))
+    assert not may_bind({1, 2, 3}, armed=False)
 
 
 async def test_what_can_t_be_asked_is_not_tried_without_a_pause(groups: Files) -> None:

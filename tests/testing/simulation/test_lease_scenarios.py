@@ -11,9 +11,13 @@ import pytest
 from msgspec.structs import replace
 
 from incus_actors.consensus.core import events as ev
+from incus_actors.consensus.core.types import EntryKind
 from incus_actors.domain.leases.holder import LIMIT_MS
 from incus_actors.domain.leases.leases import LEASE_MS
 from incus_actors.domain.leases.settings import BOOT_GRACE_MS, LINGER_MS
+from incus_actors.state.codec import encode_transaction
+from incus_actors.state.transactions import leases as transactions
+from incus_actors.testing.simulation.leases.book import NOW
 from incus_actors.testing.simulation.leases.box import Box
 from incus_actors.testing.simulation.leases.world import LeasePlan, LeaseWorld, draw_lease_plan
 from incus_actors.testing.simulation.plan import DiskPlan, NetworkPlan
@@ -100,6 +104,13 @@ def scene(scenes: Callable[..., Scene]) -> Scene:
     return scenes()
 
 
+def unbound(scene: Scene) -> None:
+    """Return when the owner's copies have fallen so far behind that they count no more."""
+    scene.world.stalled.update(dict.fromkeys(scene.its, 10**12))
+    scene.until(lambda: not any(scene.world.book.states[-1].instances[one].current for one in scene.its), 10)
+    scene.wait(1)
+
+
 def power_off(*boxes: Box) -> None:
     for box in boxes:
         box.stop(power=True, silent=True)
@@ -174,9 +185,7 @@ def test_7_and_8_a_link_is_half_cut(scene: Scene, way: str) -> None:
 
 def test_9_copies_do_not_get_through(scene: Scene) -> None:
     """H-UNBOUND: it gives up its protection, and then not even a cut freezes it."""
-    scene.world.stalled.update(dict.fromkeys(scene.its, 10**12))
-    scene.until(lambda: not any(scene.world.book.states[-1].instances[one].current for one in scene.its), 10)
-    scene.wait(1)
+    unbound(scene)
     scene.cut(scene.pairs(scene.owner), 10)
     scene.world.stalled.clear()
     assert scene.outcome() == "nothing"
@@ -256,6 +265,17 @@ def test_20_and_21_the_guard_is_killed_or_stopped(scene: Scene) -> None:
     assert scene.outcome() != "restart"
 
 
+def test_22_guard_and_daemon_are_killed_and_the_next_daemon_reaches_nobody(scene: Scene) -> None:
+    """Without a next daemon only the kernel's rules for its network are left: tests/drivers/test_guard.py."""
+    scene.owner.deaf = True
+    scene.owner.stop()
+    scene.world.network.cut(scene.pairs(scene.owner))
+    scene.wait(0.5)
+    scene.owner.start()
+    assert not scene.runs(scene.owner)
+    scene.until(lambda: scene.all_run(but_on=(scene.owner,)), GOAL_S)
+
+
 def test_26_a_machine_sleeps_for_ten_seconds(scene: Scene) -> None:
     scene.owner.sleep()
     scene.wait(10)
@@ -322,3 +342,48 @@ def test_32_and_33_the_new_owner_fails_around_its_beginning(scenes: Callable[...
         box.thaw()
         box.start()
     assert scene.outcome() == "restart"
+
+
+def test_34_an_instance_is_restarted_while_a_promise_is_undecided(scene: Scene) -> None:
+    world, instance = scene.world, min(scene.its)
+    unbound(scene)
+    world.stalled.clear()
+    scene.until(lambda: world.promises.under_way(instance, world.book.states[-1].member(scene.owner.id).token), 2)
+    scene.owner.kill(instance)
+    scene.until(lambda: scene.owner.executes(instance), 1)
+    assert scene.owner.line_of(instance) is not None
+    scene.cut(scene.pairs(scene.owner), 10)
+    assert scene.outcome() == "restart"
+
+
+def test_35_a_promise_of_a_daemon_that_has_died_arrives_five_seconds_later(scene: Scene) -> None:
+    """Its successor has freed the instance by then."""
+    world, instance, owner = scene.world, min(scene.its), scene.owner
+    unbound(scene)
+    token = world.book.states[-1].member(owner.id).token
+    owner.stop()
+    owner.start()
+    scene.wait(5)
+    assert owner.line_of(instance) is None
+    late = transactions.make_current(instance, owner.id, 0, token, scene.third.id, NOW)
+    last = world.book.last
+    world.propose(scene.leader, EntryKind.SQL, encode_transaction(late), "late")
+    scene.until(lambda: world.book.last > last, 1)
+    scene.wait(0.1)
+    assert not world.book.states[-1].instances[instance].current
+
+
+def test_37_copies_fall_behind_and_catch_up(scene: Scene) -> None:
+    unbound(scene)
+    scene.wait(60)
+    scene.world.stalled.clear()
+    assert scene.outcome() == "nothing"
+
+
+def test_42_the_member_that_was_to_go_on_dies_too(scenes: Callable[..., Scene]) -> None:
+    scene = scenes(5)
+    world, instance = scene.world, min(scene.its)
+    scene.until(lambda: all(len(row.current) == 2 for row in world.book.states[-1].instances.values()), 5)
+    holder = next(box for box in world.boxes() if box.id in world.book.states[-1].instances[instance].current)
+    power_off(scene.owner, holder)
+    scene.until(lambda: any(box.executes(instance) for box in world.boxes()), GOAL_S)

@@ -79,6 +79,7 @@ class Daemon:
         #: instance → token and epoch of a proposal to give it away that is not answered
         self.moving: dict[int, tuple[str, int]] = {}
         self.planner: tuple[int, Planner] | None = None
+        self.barred: set[tuple[int, int]] = set()  #: term and member, as the core has answered
         if box.deaf:
             box.relieve()  # before anything is known: others may have taken over what goes on here
         self._become_certain("", 0)
@@ -352,7 +353,10 @@ class Daemon:
                 case Unbar(member):
                     if state.member(member).lost:
                         raise ViolationError("H-BACK", f"{member} may have proofs, and its instances are given away")
+                    self.barred.discard((term, member))
                     box.main(0, box.step, ev.Unbar(term, member))
+                case Give(target=target) | GiveAgain(target=target) if (term, target) in self.barred:
+                    raise ViolationError("H-PLACE", f"{target} is barred, and is to get an instance")
                 case _:
                     self.propose(_decided(action, term), lambda _outcome, _index: None, self._queue_us())
 
@@ -386,6 +390,7 @@ class Daemon:
     def _bar(self, term: int, planner: Planner, action: Bar, state: LeaseState) -> None:
         def told(status: str, left_ms: int) -> None:
             if status == "applied":
+                self.barred.add((term, action.member))
                 planner.barred(action, state.member(action.member).losses)
             elif status == "waiting":
                 planner.postponed(self.box.local_ms(), action.member, left_ms)

@@ -1,6 +1,6 @@
 """The world of one seed of leases: members with instances, and what must hold of them at every moment (docs/ha.md 8).
 
-Owns the invariants H-ONE, H-BEGIN, H-LIFE, H-LINE, H-BOUND, H-TOKEN, H-LIMIT, H-PLACE, H-IDLE, H-LIVE1 and H-LIVE2, and who has copies (those of
+Owns the invariants H-ONE, H-BEGIN, H-LIFE, H-LINE, H-BOUND, H-TOKEN, H-LIMIT, H-IDLE, H-LIVE1 and H-LIVE2, and who has copies (those of
 single rules are in owner.py and box.py); called by the runner. Must depend on nothing but its plan.
 """
 
@@ -339,8 +339,6 @@ class LeaseWorld(World):
                     raise ViolationError("H-TOKEN", f"a process that is no more has bound instance {instance}")
             if not same and standing.given and was is not None and was.owner == owner and after.member(owner).lost:
                 self.taken_over += 1
-                if standing.owner not in was.current or after.member(standing.owner).lost:
-                    raise ViolationError("H-PLACE", f"instance {instance} is given to {standing.owner}: {was}")
                 self._taken(instance, owner, standing.owner)
         for box in self.boxes():
             if after.member(box.id).lost and not before.member(box.id).lost:

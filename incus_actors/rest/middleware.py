@@ -179,14 +179,15 @@ class Freshness(Struct):
         loop = asyncio.get_running_loop()
         next_look: asyncio.TimerHandle
 
-        def look() -> None:
+        def look(again: Callable[..., None]) -> None:
+            """It is given itself: to name itself would make a cycle, which keeps the whole answer until the collector comes."""
             nonlocal next_look
             if _in_vain(self.consensus.status()) or (may_detour and self.detour()):
                 limit.reschedule(loop.time())
             else:
-                next_look = loop.call_later(LOOK_AGAIN_S, look)
+                next_look = loop.call_later(LOOK_AGAIN_S, again, again)
 
-        next_look = loop.call_later(HOPELESS_S, look)
+        next_look = loop.call_later(HOPELESS_S, look, look)
         try:
             async with asyncio.timeout(None) as limit:
                 await self.consensus.read_barrier(timeout_s=wait_s)

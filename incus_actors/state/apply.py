@@ -18,7 +18,6 @@ from typing import Final, Protocol
 from msgspec import Struct, field
 from msgspec.structs import replace
 
-from incus_actors import lazy
 from incus_actors.model.features import FeatureBodyError, decode_level
 from incus_actors.model.transaction import Outcome, Statement, Transaction
 from incus_actors.state import wal
@@ -44,9 +43,7 @@ from incus_actors.state.position import (
     read_level,
     read_position,
 )
-
-with lazy.imports():
-    from incus_actors.state.whole_hash import whole_hash
+from incus_actors.state.whole_hash import whole_hash
 
 log = logging.getLogger(__name__)
 

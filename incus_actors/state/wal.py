@@ -6,6 +6,7 @@ checkpoint, which is three more syncs.
 
 from __future__ import annotations
 
+import os
 import sqlite3
 from pathlib import Path
 from typing import Final
@@ -25,7 +26,7 @@ def set_up(connection: sqlite3.Connection) -> None:
 def size_bytes(database: Path) -> int:
     """Return the size of the write-ahead log of a database, 0 if it has none."""
     try:
-        return Path(f"{database}-wal").stat().st_size
+        return os.stat(f"{database}-wal").st_size  # noqa: PTH116 - after each write; a Path triples the cost
     except FileNotFoundError:
         return 0
 

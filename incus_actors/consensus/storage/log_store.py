@@ -59,7 +59,7 @@ class LogStore:
 
     def __init__(self, directory: Path, *, check_tail: bool = True) -> None:
         self.directory = directory
-        path = directory / fmt.LOG_NAME
+        path = self._path = directory / fmt.LOG_NAME
         if not path.exists():
             raise LogDamagedError(f"There is no database in {directory}")
         self._lock = lock(directory)
@@ -281,7 +281,7 @@ class LogStore:
 
     def wal_bytes(self) -> int:
         """Return the size of the write-ahead log file."""
-        return wal.size_bytes(self.directory / fmt.LOG_NAME)
+        return wal.size_bytes(self._path)
 
     def checkpoint(self) -> None:
         """Move the write-ahead log into log.db, so that it is used again from its start. Raises LogIOError."""

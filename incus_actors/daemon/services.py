@@ -44,7 +44,7 @@ from incus_actors.state.schema import SCHEMA_VERSION
 with lazy.imports():
     from incus_actors.services.cluster.evacuation import EvacuationService
     from incus_actors.services.images.images import ImageService
-    from incus_actors.services.instances.notes import InstanceNotes
+    from incus_actors.services.instances.backups.notes import InstanceNotes
     from incus_actors.services.instances.scriptlet import PlacementScriptlet
     from incus_actors.services.projects.contents import ProjectContents
     from incus_actors.services.projects.projects import ProjectService

@@ -58,7 +58,7 @@ from incus_actors.tasks import let_others
 
 with lazy.imports():
     from incus_actors.actors.instances.snapshot_plans import check_idle
-    from incus_actors.services.instances.backup_index import shown as shown_backup
+    from incus_actors.services.instances.backups.backup_index import shown as shown_backup
     from incus_actors.services.instances.shapes import Seen, editable, patched, show, show_in_list
 
 _log = logging.getLogger(__name__)

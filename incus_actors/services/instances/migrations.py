@@ -30,11 +30,11 @@ from incus_actors.model.caller import Caller
 from incus_actors.model.instances import InstancePost, InstancesPost
 from incus_actors.model.migration import Header, OfferedSnapshot
 from incus_actors.model.transaction import Transaction
-from incus_actors.services.instances.backup_index import snapshot_of
-from incus_actors.services.instances.backups import InstanceBackupService
+from incus_actors.services.instances.backups.backup_index import snapshot_of
+from incus_actors.services.instances.backups.backups import InstanceBackupService
+from incus_actors.services.instances.backups.imports import bases_of, kept_volatile
 from incus_actors.services.instances.copies import taken_over
 from incus_actors.services.instances.create import RECORD, UNIQUE, CheckedRequest, InstanceCreator
-from incus_actors.services.instances.imports import bases_of, kept_volatile
 from incus_actors.services.instances.instances import InstanceService
 from incus_actors.services.instances.origins import Origin
 from incus_actors.services.instances.refresh import InstanceRefreshService

@@ -29,11 +29,11 @@ with lazy.imports():
     from incus_actors.services.images.publish import PublishService
     from incus_actors.services.images.remotes import RemoteImageService
     from incus_actors.services.instances.access import AccessService
-    from incus_actors.services.instances.backups import InstanceBackupService
+    from incus_actors.services.instances.backups.backups import InstanceBackupService
+    from incus_actors.services.instances.backups.imports import InstanceImportService
     from incus_actors.services.instances.copies import InstanceCopyService, Streams
     from incus_actors.services.instances.create import InstanceCreator
     from incus_actors.services.instances.exec import ExecService
-    from incus_actors.services.instances.imports import InstanceImportService
     from incus_actors.services.instances.metadata import MetadataService
     from incus_actors.services.instances.migrations import InstanceMigrationService
     from incus_actors.services.instances.moves import InstanceMoveService

@@ -25,8 +25,8 @@ from incus_actors.model.instances import ZERO_TIME
 from incus_actors.model.resources import PoolsPost
 from incus_actors.model.transaction import joined
 from incus_actors.model.volumes import LostVolume, Recoverable
-from incus_actors.services.instances.backup_index import InstanceIndex, load_index
-from incus_actors.services.instances.imports import InstanceImportService
+from incus_actors.services.instances.backups.backup_index import InstanceIndex, load_index
+from incus_actors.services.instances.backups.imports import InstanceImportService
 from incus_actors.services.storage.pools import StoragePoolService
 from incus_actors.state.queries import instances as queries
 from incus_actors.state.queries import projects, volumes

@@ -20,8 +20,8 @@ from incus_actors.drivers.storage import arriving_backup, backup_files
 from incus_actors.drivers.storage.backup_files import Archive
 from incus_actors.errors import ApiError
 from incus_actors.model.instances import InstanceBackupsPost, InstanceSnapshotsPost
-from incus_actors.services.instances.backup_index import InstanceIndex
-from incus_actors.services.instances.imports import _items
+from incus_actors.services.instances.backups.backup_index import InstanceIndex
+from incus_actors.services.instances.backups.imports import _items
 from incus_actors.state.queries import plans as plan_queries
 from incus_actors.tasks import spawn
 
@@ -279,7 +279,7 @@ async def test_a_member_that_dies_during_an_import_has_nothing_of_it_in_its_next
             reached.set()
             await never.wait()
 
-    monkeypatch.setattr("incus_actors.services.instances.imports._items", halting)
+    monkeypatch.setattr("incus_actors.services.instances.backups.imports._items", halting)
     importing = spawn(take_in(machine, data, "c2"), name="import")
     await reached.wait()
     await machine.stop()

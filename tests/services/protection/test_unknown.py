@@ -16,7 +16,7 @@ from incus_actors.errors import MemberError
 from incus_actors.model.instances import InstanceSnapshotsPost, InstanceStatePut
 from incus_actors.model.resources import PoolsPost
 from incus_actors.model.volumes import SnapshotsPost, VolumesPost
-from incus_actors.services.instances.notes import InstanceNotes
+from incus_actors.services.instances.backups.notes import InstanceNotes
 from incus_actors.services.protection.unknown import UnknownVolumes
 from incus_actors.services.storage.pool_keeper import PoolKeeper, StorageActorPools
 from incus_actors.services.storage.pools import StoragePoolService

@@ -19,7 +19,7 @@ from incus_actors.rest.jobs import begin
 from incus_actors.rest.streams import BYTES, CHUNK_BYTES, send_chunks, send_file
 
 if TYPE_CHECKING:
-    from incus_actors.services.instances.backups import InstanceBackupService
+    from incus_actors.services.instances.backups.backups import InstanceBackupService
     from incus_actors.services.instances.requests import InstanceRequests
 
 _ALL = "/1.0/instances/{name}/backups"

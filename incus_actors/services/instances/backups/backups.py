@@ -24,7 +24,7 @@ from incus_actors.errors import ConflictError, NotFoundError
 from incus_actors.model.caller import Caller
 from incus_actors.model.instances import InstanceBackup, InstanceBackupsPost
 from incus_actors.model.volumes import BackupsPost
-from incus_actors.services.instances.backup_index import described, dump, dump_index, shown
+from incus_actors.services.instances.backups.backup_index import described, dump, dump_index, shown
 from incus_actors.services.instances.instances import InstanceService
 from incus_actors.services.instances.snapshots import InstanceSnapshotService
 from incus_actors.services.progress import Report

@@ -14,7 +14,7 @@ from incus_actors.drivers.images.metadata import write_plain
 from incus_actors.drivers.storage.pool_threads import on_pool
 from incus_actors.drivers.storage.specs import NOTES
 from incus_actors.errors import ApiError
-from incus_actors.services.instances.backups import InstanceBackupService
+from incus_actors.services.instances.backups.backups import InstanceBackupService
 from incus_actors.state.queries.instances import InstanceRecord
 from incus_actors.tasks import spawn
 

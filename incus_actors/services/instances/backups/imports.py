@@ -31,7 +31,7 @@ from incus_actors.model.architectures import number_of
 from incus_actors.model.caller import Caller
 from incus_actors.model.instances import InstanceSource, InstancesPost
 from incus_actors.model.transaction import Transaction, joined
-from incus_actors.services.instances.backup_index import (
+from incus_actors.services.instances.backups.backup_index import (
     OTHER_INDEX,
     InstanceIndex,
     load_index,

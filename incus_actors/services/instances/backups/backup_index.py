@@ -1,7 +1,7 @@
 """index.yaml and backup.yaml of an instance's archive: what it says of the instance in it.
 
 Owns both directions, as a real Incus 6.0.4 writes them; LXD's and older ones are read as well. Used by
-services/instances/backups.py and imports.py in a thread; must never take a type of an uploaded file for granted.
+services/instances/backups/backups.py and imports.py in a thread; must never take a type of an uploaded file for granted.
 """
 
 from __future__ import annotations

@@ -1,0 +1,1 @@
+"""Instances as files: backups, their import, and the notes that `admin recover` reads."""

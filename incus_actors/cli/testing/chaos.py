@@ -19,8 +19,8 @@ from msgspec.structs import asdict
 
 from incus_actors.testing.lab.chaos import ChaosResult, run_chaos
 from incus_actors.testing.lab.faults.schedule import WEIGHTS
+from incus_actors.testing.lab.recorder import losses_s
 from incus_actors.testing.lab.registers import UNKNOWN_NS, Operation
-from incus_actors.testing.lab.witness import losses_s
 from incus_actors.testing.simulation.linearizability import FOREVER, Call, TooHardError, is_linearizable
 
 
@@ -42,7 +42,7 @@ from incus_actors.testing.simulation.linearizability import FOREVER, Call, TooHa
     default=0,
     show_default=True,
     type=click.IntRange(min=0),
-    help="Containers that are taken over when their server dies, and tell a witness that they run.",
+    help="Containers that are taken over when their server dies, and tell a recorder that they run.",
 )
 @click.option(
     "--only",

@@ -31,8 +31,8 @@ from incus_actors.testing.lab.faults.schedule import (
 from incus_actors.testing.lab.faults.tracing import can_trace
 from incus_actors.testing.lab.placements import POOL_MIB, Placements
 from incus_actors.testing.lab.processes import CLOCK_DAEMON, LabMember
+from incus_actors.testing.lab.recorder import Life
 from incus_actors.testing.lab.registers import Operation, RegisterClient, Registers
-from incus_actors.testing.lab.witness import Life
 from incus_actors.testing.lab.writers import Attempt, LostWrite, Writer, lost_writes
 
 FINAL_READS = 2

@@ -23,8 +23,8 @@ from incus_actors.testing.lab.cluster import LabCluster, wait_for
 from incus_actors.testing.lab.counting import POOL, now_s
 from incus_actors.testing.lab.faults.nemesis import Stage
 from incus_actors.testing.lab.processes import LabMember
+from incus_actors.testing.lab.recorder import PLACE, RC, Gap, Life, Recorder, verdict
 from incus_actors.testing.lab.registers import Registers
-from incus_actors.testing.lab.witness import PLACE, RC, Gap, Life, Witness, verdict
 
 POOL_MIB: Final = 256
 IMAGE: Final = "counting"
@@ -53,8 +53,8 @@ class Placements:
         assert cluster.directory is not None
         self.cluster = cluster
         self.told: dict[str, Told] = {f"c{number}": Told(True, True) for number in range(1, count + 1)}
-        self._heard = cluster.directory / "witness"
-        self.witness = Witness(self._heard, self._member_of, gaps)
+        self._heard = cluster.directory / "recorder"
+        self.recorder = Recorder(self._heard, self._member_of, gaps)
         self._gaps = gaps
         self.lives: list[Life] = []
         self.done: dict[str, int] = {}  #: what was acknowledged, and how often
@@ -95,7 +95,7 @@ class Placements:
         for number, name in enumerate(self.told):
             make(self.cluster.members[number % len(self.cluster.members)], name)
         wait_for(self.protected, "every instance has a copy", timeout_s=PROTECTED_S, every_s=0.3)
-        self.witness.start()
+        self.recorder.start()
 
     def protected(self) -> bool:
         """Return whether all that are to run would be taken over now."""
@@ -105,7 +105,7 @@ class Placements:
 
     def begin(self, registers: Registers, stage: Stage) -> None:
         """From now on some come and go, asked for through the members that other clients ask, too."""
-        stage.alarmed = lambda: bool(self.witness.twice)
+        stage.alarmed = lambda: bool(self.recorder.twice)
         self._tenant = Tenant(self, registers, random.Random(stage.rng.random()))  # noqa: S311
         self._tenant.start()
 
@@ -114,7 +114,7 @@ class Placements:
         self._tenant.finish()
         self.done, self.failures = self._tenant.done, self._tenant.failures
         problems = self._look_at_the_end() if healthy else []
-        self.lives = self.witness.finish()
+        self.lives = self.recorder.finish()
         return problems + verdict(self.lives, self._gaps)
 
     def _look_at_the_end(self) -> list[str]:
@@ -155,7 +155,7 @@ class Placements:
 
     def _silent(self) -> list[str]:
         """Return which instances do not run although they should, or of which more than one life does."""
-        running = self.witness.running(now_s() - 1.0)
+        running = self.recorder.running(now_s() - 1.0)
         return [f"{name} says nothing" for name, told in self.told.items() if told.runs and name not in running] + [
             f"{name} {'was deleted, and runs' if self.told[name].there is False else f'runs {len(lives)} times'}"
             for name, lives in running.items()

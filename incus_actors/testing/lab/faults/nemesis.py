@@ -23,7 +23,7 @@ from incus_actors.testing.lab.disks import FreezableDisk, SmallDisk
 from incus_actors.testing.lab.faults.clock_daemon import offset_file, set_offset
 from incus_actors.testing.lab.network import NetworkLab
 from incus_actors.testing.lab.processes import LabMember
-from incus_actors.testing.lab.witness import Gap
+from incus_actors.testing.lab.recorder import Gap
 
 BURNER = "while True: pass"
 DAY_S = 86_400

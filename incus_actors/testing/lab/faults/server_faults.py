@@ -22,7 +22,7 @@ from incus_actors.testing.lab.counting import POOL, now_s, power_cut
 from incus_actors.testing.lab.disks import Fillable
 from incus_actors.testing.lab.faults.nemesis import Stage
 from incus_actors.testing.lab.processes import LabMember
-from incus_actors.testing.lab.witness import Gap
+from incus_actors.testing.lab.recorder import Gap
 
 RESTART_S = 0.5  #: a service manager's pause (packaging/)
 FREEZES_S = 0.3  #: a guard that has just begun has frozen everything

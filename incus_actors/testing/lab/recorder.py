@@ -1,4 +1,4 @@
-"""A witness outside of all members: what containers say of themselves while they run, and whether an instance ever ran twice.
+"""A recorder outside of all members: what containers say of themselves while they run, and whether an instance ever ran twice.
 
 Owns the script by which they speak, and the reading of their words. Every member of a lab has the same clock, so moments can be compared. A
 life is what runs from one start of a container to its end, by whatever that comes. Must never take a life for a frozen one: who is frozen says
@@ -17,7 +17,7 @@ from msgspec import Struct, field
 
 from incus_actors.domain.leases.holder import LIMIT_MS
 
-PLACE: Final = "/witness"  #: where the directory is seen inside
+PLACE: Final = "/recorder"  #: where the directory is seen inside
 #: As /etc/rc. Each life has a file outside: until when its disk had counted when it began, that it runs, and what it has counted on its disk.
 RC: Final = f"""#!/bin/sh
 read -r name < /etc/hostname
@@ -134,12 +134,12 @@ def verdict(lives: Collection[Life], gaps: Sequence[Gap] = ()) -> list[str]:
     ]
 
 
-class Witness(threading.Thread):
+class Recorder(threading.Thread):
     """Reads what is said in a directory all the time. `member_of`: where an instance lives whose disk names this life; `gaps` grows meanwhile;
     `alarm` is told at once when an instance has run twice."""
 
     def __init__(self, directory: Path, member_of: Callable[[str, str], str], gaps: Sequence[Gap]) -> None:
-        super().__init__(name="witness", daemon=True)
+        super().__init__(name="recorder", daemon=True)
         self.lives: dict[str, Life] = {}
         self.twice: list[Twice] = []
         self._directory = directory

@@ -1,4 +1,4 @@
-"""The witness of a nemesis run must see an instance that runs twice, or has lost too much, and nothing where all is well."""
+"""The recorder of a nemesis run must see an instance that runs twice, or has lost too much, and nothing where all is well."""
 
 from __future__ import annotations
 
@@ -6,7 +6,7 @@ from pathlib import Path
 
 import pytest
 
-from incus_actors.testing.lab.witness import Gap, Life, Witness, losses_s, ran_twice, verdict
+from incus_actors.testing.lab.recorder import Gap, Life, Recorder, losses_s, ran_twice, verdict
 
 
 def life(member: str, first_s: float, last_s: float, found_s: float | None = None) -> Life:
@@ -65,14 +65,14 @@ def test_a_copy_of_a_frozen_instance_lacks_nothing_before_the_thaw() -> None:
 
 
 def test_words_are_read_as_they_come(tmp_path: Path) -> None:
-    witness = Witness(tmp_path, lambda instance, name: f"{instance} {name}", [])
+    recorder = Recorder(tmp_path, lambda instance, name: f"{instance} {name}", [])
     file = tmp_path / "c1.with.dots.abc"
     file.write_text("from \nruns 10.00\ncounted 10.05\nruns 10.")
-    witness.look()
-    assert witness.lives["abc"] == Life("c1.with.dots", "abc", "c1.with.dots abc", None, 10.0, 10.05, 10.05)
+    recorder.look()
+    assert recorder.lives["abc"] == Life("c1.with.dots", "abc", "c1.with.dots abc", None, 10.0, 10.05, 10.05)
     with file.open("a") as more:
         more.write("10\nruns 10.15\n")
     (tmp_path / "c1.with.dots.def").write_text("from 10.05 abc\nruns 10.12\ncounted 10.13\n")
-    assert list(witness.running(10.1)) == ["c1.with.dots"]
-    assert [str(twice)[:31] for twice in witness.twice] == ["c1.with.dots ran twice for 0.01"]
-    assert witness.lives["def"].found_s == 10.05
+    assert list(recorder.running(10.1)) == ["c1.with.dots"]
+    assert [str(twice)[:31] for twice in recorder.twice] == ["c1.with.dots ran twice for 0.01"]
+    assert recorder.lives["def"].found_s == 10.05

@@ -27,7 +27,8 @@ log = logging.getLogger(__name__)
 
 KIND_RAFT = 1
 
-CONTROL_OPTIONS = LaneOptions("control", CONTROL_MAX)
+#: It dials quickly: a cut must be over, and known to be, before a lease is (docs/ha.md 5)
+CONTROL_OPTIONS = LaneOptions("control", CONTROL_MAX, connect_ms=250)
 
 
 class ControlLane(Lane):

@@ -158,7 +158,11 @@ class TakeoverActor(Actor):
 
     def _actions(self, state: LeaseState) -> list[Action]:
         status, now_ms = self._host.consensus().status(), raw_ms()
-        asked = {view.member: Asked(view.age_ms, view.asks) for view in status.contacts}
+        heard_ms = {peer.id: peer.last_contact_ms for peer in status.peers if peer.last_contact_ms >= 0}
+        asked = {
+            view.member: Asked(view.age_ms, view.asks, view.age_ms - heard_ms.get(view.member, view.age_ms))
+            for view in status.contacts
+        }
         candidates: dict[int, Successor] = {}
         coming: dict[int, int] = {}
 

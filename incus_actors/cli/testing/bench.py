@@ -218,7 +218,9 @@ def instances(count: int, json_file: Path | None) -> None:
 
 @bench.command()
 @click.option("--runs", default=30, show_default=True, help="How often a server dies.")
-@click.option("--cuts", default=0, show_default=True, help="How often one is cut off for 2 s before that.")
+@click.option(
+    "--cuts", default=0, show_default=True, help="How often one is cut off for 2 s, and for 2.8, before that."
+)
 @click.option("--instances", default=6, show_default=True, help="Small containers, over three servers.")
 @click.option("--writing", type=click.IntRange(min=1), help="How many of them write all the time.  [default: all]")
 @click.option("--together", is_flag=True, help="All of them are on the server that dies.")

@@ -13,7 +13,7 @@ from typing import Final, TypeAlias, TypeVar
 from msgspec import Struct, field
 
 from incus_actors.clock import Moment
-from incus_actors.domain.leases.leases import ASKS, LEASE_MS, LeaseState, waiting_ms
+from incus_actors.domain.leases.leases import ASKS, LEASE_MS, LeaseState
 
 LIMIT_MS: Final = 10_000
 AGAIN_MS: Final = 100  #: between two questions while one is not answered
@@ -174,12 +174,12 @@ class Holder(Struct):
         return None if self._lease is None else self._lease[0]
 
     def ask_every_ms(self, now: Moment) -> int:
-        """Return how far questions are apart now: closely from one that had no answer until the leader gives up, so that a cut which ends in
+        """Return how far questions are apart now: closely from one that had no answer until the leader has surely given up, so that a cut which ends in
         time costs nothing."""
         usual_ms, lease = self.lease_ms // ASKS, self.lease
         if lease is None or lease.plus(usual_ms + AGAIN_MS).is_ahead_of(now):
             return usual_ms
-        return min(AGAIN_MS, usual_ms) if lease.plus(waiting_ms(self.lease_ms)).is_ahead_of(now) else usual_ms
+        return min(AGAIN_MS, usual_ms) if lease.plus(2 * self.lease_ms).is_ahead_of(now) else usual_ms
 
     @property
     def waits(self) -> bool:

@@ -12,7 +12,7 @@ from typing import Final, TypeAlias
 
 from msgspec import Struct, field
 
-from incus_actors.domain.leases.leases import LeaseState, Standing, waiting_ms
+from incus_actors.domain.leases.leases import ASKS, LeaseState, Standing, waiting_ms
 
 AGAIN_MS: Final = 300  #: until something is proposed again that has not happened
 HEARD_MS: Final = 1000  #: who has asked within this time is there
@@ -21,10 +21,12 @@ REST_MS: Final = 1000
 
 
 class Asked(Struct, frozen=True):
-    """What the core knows of a member's questions. `again`: it is barred, and has asked since."""
+    """What the core knows of a member's questions. `again`: it is barred, and has asked since; `later_ms`: for so long after the last
+    one other messages have come."""
 
     age_ms: int
     again: bool = False
+    later_ms: int = 0
 
 
 class Bar(Struct, frozen=True):
@@ -139,7 +141,9 @@ class Planner(Struct):
                 return self._once(now_ms, TakeBack(member, known.losses))  # an earlier leader has lost it
             if not bound or now_ms < self._seen_ms.setdefault(member, now_ms) + wait_ms:
                 return []
-            return [Bar(member, wait_ms)] if self._is_due(now_ms, member) else []
+            # Not for safety: a cut begins between two questions, and one that is shorter than a lease is to end before this wait does
+            more_ms = 0 if asked is None else min(max(0, asked.later_ms), known.longest_ms // ASKS + AGAIN_MS)
+            return [Bar(member, wait_ms + more_ms)] if self._is_due(now_ms, member) else []
         if not barred.sure:
             return self._once(now_ms, MakeSure(member))
         if known.losses > barred.losses:

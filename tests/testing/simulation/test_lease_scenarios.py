@@ -153,7 +153,7 @@ def test_5_all_lose_power_and_one_never_returns(scenes: Callable[..., Scene]) ->
     ("seconds", "outcomes"),
     [
         (1, {"nothing"}),
-        (2.9, {"pause", "restart"}),
+        (2.9, {"pause"}),
         (3.2, {"pause", "restart"}),
         (5, {"restart"}),
         (60, {"restart"}),
@@ -164,7 +164,7 @@ def test_6_the_link_of_an_owner_is_cut(scene: Scene, seconds: float, outcomes: s
     assert scene.outcome() in outcomes
 
 
-@pytest.mark.parametrize(("seconds", "outcomes"), [(2, {"nothing"}), (2.4, {"nothing", "pause"})])
+@pytest.mark.parametrize(("seconds", "outcomes"), [(2, {"nothing"}), (2.95, {"pause"})])
 def test_6_a_short_cut_costs_little_whenever_it_begins(scene: Scene, seconds: float, outcomes: set[str]) -> None:
     for number in range(100):
         scene.cut(scene.pairs(scene.owner), seconds)

@@ -23,7 +23,9 @@ from incus_actors.testing.lab.processes import LabMember
 
 PRODUCT = "incus_actors"
 PREFIX = "hab"
-CUT_S = 2.0
+#: The first is to cost nothing. The second a pause at most: packets are dropped for it, since a pulled cable lasts until the kernel's next
+#: ARP request, up to a second longer
+CABLE_S, DROPPED_S = 2.0, 2.8
 
 
 class TakeoverBench:
@@ -63,7 +65,7 @@ class TakeoverBench:
                 f"copies and leases of {INSTANCES} idle instances take {idle:.1f} % of a processor, on all members together"
             )
             self._count(cluster)
-            cuts = self._cuts(cluster) if self.cuts else []
+            cuts = [row for cut_s in (CABLE_S, DROPPED_S) if self.cuts for row in self._cuts(cluster, cut_s)]
             for number in range(self.runs):
                 if self.together:
                     self._gather(cluster, cluster.members[number % len(cluster.members)])
@@ -102,9 +104,8 @@ class TakeoverBench:
             client(one, "file", "push", "--mode", "0755", str(script), f"{name}/etc/rc")
             client(one, "start", name)
 
-    def _cuts(self, cluster: LabCluster) -> list[Row]:
-        """Cut a follower off for CUT_S, again and again: neither is its first instance to stand still, nor to begin anew."""
-        assert cluster.network is not None
+    def _cuts(self, cluster: LabCluster, cut_s: float) -> list[Row]:
+        """Cut a follower off again and again: for how long does its first instance stand still, and how often does it begin anew?"""
         still_s, again = [], 0
         for number in range(self.cuts):
             rows = wait_for(lambda: self._protected(cluster), "copies of everything", timeout_s=120, every_s=0.3)
@@ -113,9 +114,7 @@ class TakeoverBench:
             owner = followers[row["member"]]
             time.sleep(1 + number * 0.07 % 0.6)  # at any moment between two questions
             began_s, at = now_s(), cluster.members.index(owner) + 1
-            cluster.network.cut(at)
-            time.sleep(CUT_S)
-            cluster.network.heal(at)
+            _cut(cluster, at, cut_s)
             time.sleep(2.5)
             if begun_again(cluster.members, row["name"], began_s):
                 again += 1
@@ -124,7 +123,7 @@ class TakeoverBench:
             still_s.append(max(later - sooner for sooner, later in pairwise([*sorted(counts), now_s()])))
             self.say(f"cut {number + 1}: at most {still_s[-1]:.2f} s between two counts")
         return [
-            sample(f"cut off for {CUT_S:g} s: longest time between two counts", PRODUCT, "s", still_s or [math.inf]),
+            sample(f"cut off for {cut_s:g} s: longest time between two counts", PRODUCT, "s", still_s or [math.inf]),
             sample(f"… restarts in {self.cuts} cuts", PRODUCT, "", [again], 0),
         ]
 
@@ -178,3 +177,21 @@ class TakeoverBench:
                     return None
         time.sleep(0.2 + 0.37 * (number % 3))  # not always at the same moment of a round
         return victim
+
+
+def _cut(cluster: LabCluster, member: int, cut_s: float) -> None:
+    network, until_s = cluster.network, time.monotonic() + cut_s
+    assert network is not None
+    others = [number + 1 for number in range(len(cluster.members)) if number + 1 != member]
+    if cut_s == CABLE_S:
+        network.cut(member)
+    else:
+        network.drop_from(member, others)
+        for other in others:
+            network.drop_from(other, [member])
+    time.sleep(until_s - time.monotonic())
+    if cut_s == CABLE_S:
+        network.heal(member)
+    else:
+        for one in (member, *others):
+            network.hear_all(one)

@@ -12,6 +12,7 @@ from typing import TYPE_CHECKING
 from msgspec.structs import replace
 
 from incus_actors.consensus.core import events as ev
+from incus_actors.consensus.core import views
 from incus_actors.consensus.core.effects import Resolve
 from incus_actors.consensus.core.types import EntryKind, RaftRole
 from incus_actors.domain.leases.holder import (
@@ -338,8 +339,12 @@ class Daemon:
             self.planner = core.term, Planner(box.id)
         term, planner = self.planner
         known = core.leadership.contacts
+        # Runs from seeds wait for no longer than safety needs
+        heard_ms = {peer.id: core.now - peer.contact_age_ms for peer in views.peers(core) if self.world.wanted.punctual}
         asked = {
-            member: Asked(box.local_ms() - at_ms, at_ms > known.barred.get(member, at_ms))
+            member: Asked(
+                box.local_ms() - at_ms, at_ms > known.barred.get(member, at_ms), heard_ms.get(member, at_ms) - at_ms
+            )
             for member, at_ms in known.asked_ms.items()
         }
         state, _ = self._state()

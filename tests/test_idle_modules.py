@@ -9,7 +9,7 @@ from pathlib import Path
 from incus_actors.testing.lab.cluster import wait_for
 from incus_actors.testing.lab.processes import LabMember
 
-OWN_MAX = 560  #: of some 800; each costs about 25 KiB and a third of a millisecond of the start
+OWN_MAX = 560  #: each costs about 25 KiB and a third of a millisecond of the start
 #: Each stands for much that it imports in turn
 OF_A_TAKEOVER = {
     "actors.instances.instance",

@@ -4,7 +4,8 @@ Owns the shapes, the version and the windows. Used by both ends; must import not
 
 A connection begins with Hello, answered by Welcome. A Call is answered by one Answer; if that says `streams`, Data follows
 until one with `end`. Data goes both ways for calls that take a stream. Who sends may have so many bytes under way as the
-windows say, and Credit gives them back: `id` 0 for everything that a script has received, else for one stream.
+windows say, and Credit gives them back: `id` 0 for everything that a script has received, else for one stream. A watch's Data holds
+one or more lines of JSON.
 """
 
 from __future__ import annotations

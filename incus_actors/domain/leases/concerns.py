@@ -52,7 +52,7 @@ class CopyView(Struct, frozen=True):
 
 
 class Covered(Struct, frozen=True):
-    """An instance that is to have copies, or has some. `wanted`: how many; `tie`: what binds it to its member; `behind_s`: a copy that lacks more is no protection;
+    """An instance that is to have copies, or has some. `name`: "web", or "web (project)"; `wanted`: how many; `tie`: what binds it to its member; `behind_s`: a copy that lacks more is no protection;
     `seldom`: why none can ever be current;
     `unguarded`: it runs since before it was to be protected; `frozen`: its lease has ended; `down`: it ran, is to run, and does not."""
 
@@ -79,7 +79,8 @@ def stays_down(one: Covered, voters: int, troubles: Mapping[Concern, str]) -> st
     if one.mode == OFF:
         return "it is to have no copies any more"
     if one.mode == COPY and not one.tie:
-        return f'it only has copies: "incus-actors ha recover {one.name}" begins it from one'
+        arguments = one.name.replace(" (", " --project ").removesuffix(")")
+        return f'it only has copies: "incus-actors ha recover {arguments}" begins it from one'
     if any(copy.state == "current" for copy in one.copies):
         return "nobody who has a copy is left"
     return _hindrance(one, voters, troubles)[1]

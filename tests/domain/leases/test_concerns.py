@@ -99,6 +99,7 @@ def test_the_status_gives_the_same_reasons():
     assert stays_down(one(KEPT), 3, GUARD) == "The guard doesn't answer"
     assert stays_down(one(KEPT, mode=OFF), 3, {}) == "it is to have no copies any more"
     assert "ha recover db" in stays_down(one(SEEDING, mode=COPY), 3, {})
+    assert '"incus-actors ha recover db --project web"' in stays_down(Covered("db (web)", mode=COPY), 3, {})
     assert stays_down(one(mode=COPY, tie=TIED), 3, {}) == TIED
 
 

@@ -324,7 +324,7 @@ class CopySender:
             if follower is not None and not (follower.sending or kept.leaves) and follower.due_ms <= now_ms:
                 pools.setdefault(kept.pool.name, []).append(kept)
         for together in _in_turn(member, pools.values()):
-            unsure = [kept for kept in together if kept.chain.followers[member].ask]
+            unsure = [kept for kept in together if (one := kept.chain.followers.get(member)) and one.ask]
             if unsure and not await self._ask(member, unsure):
                 continue
             batch = []

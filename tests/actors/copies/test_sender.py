@@ -118,6 +118,24 @@ async def test_whose_difference_breaks_a_stream_goes_alone(monkeypatch: pytest.M
     assert [bool(kept.chain.followers[2].problem) for kept in sender._kept.values()] == [True, False]
 
 
+async def test_a_copy_that_is_taken_away_while_another_pool_is_served_is_passed_over(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    sender, asked = with_copies(1, 2), list[str]()
+    sender._kept[2].volume = VolumeSpec(PoolSpec("other"), "c2")
+    for kept in sender._kept.values():
+        kept.chain.followers[2].ask = True
+
+    async def ask(_member: int, unsure: Sequence[Kept]) -> bool:
+        asked.extend(kept.record.name for kept in unsure)
+        sender._kept[2].chain.assign({})
+        return False
+
+    monkeypatch.setattr(sender, "_ask", ask)
+    await sender._serve(2)
+    assert asked == ["c1"]
+
+
 async def test_nobody_waits_for_who_has_nothing_to_say(monkeypatch: pytest.MonkeyPatch) -> None:
     """Root of an instance can hold a directory for ever, and so whoever looks through its files."""
     sender, sent, end = with_copies(1, 2, 3), list[str](), asyncio.Event()

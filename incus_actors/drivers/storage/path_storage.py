@@ -36,6 +36,7 @@ from incus_actors.drivers.storage.sizes import (
     wanted_size,
 )
 from incus_actors.drivers.storage.specs import PoolSpec, Usage, VolumeSpec
+from incus_actors.durable import sync_directory
 from incus_actors.errors import BadRequestError
 
 with lazy.imports():
@@ -250,8 +251,10 @@ class PathStorage(PathTrees):
     # --- snapshots ------------------------------------------------------------------------------------------
 
     async def create_snapshot(self, volume: VolumeSpec, snapshot: str) -> None:
-        """Keep the volume as it is now. Raises DriverError if the name is taken."""
-        await self.clone_snapshot(self.volume_path(volume), self.snapshot_path(volume, snapshot))
+        """Keep the volume as it is now; return when that is on the disk. Raises DriverError if the name is taken."""
+        path = self.snapshot_path(volume, snapshot)
+        await self.clone_snapshot(self.volume_path(volume), path)
+        await self.persist(path)
 
     async def clone_snapshot(self, source: Path, path: Path) -> None:
         """Keep a tree as a snapshot. Raises DriverError if its name is taken."""
@@ -293,7 +296,9 @@ class PathStorage(PathTrees):
         async with self._incoming(path, f'restore snapshot "{snapshot}"') as incoming:
             await self.clone_tree(source, incoming)
             await self.hold(volume, incoming, strict=False)
+            await self.persist(incoming)  # else a loss of power would leave empty files in the place of the old ones
             await on_pool(trees.exchange, incoming, path)  # the old one is dropped as unfinished
+            await on_pool(sync_directory, path.parent)
             yield
 
     async def size_min(self, volume: VolumeSpec, snapshot: str) -> int:

@@ -303,16 +303,24 @@ async def test_a_second_archive_is_never_unpacked_over_a_first_rootfs(
 
 
 @pytest.mark.real  # the others have their directories in memory
-@pytest.mark.parametrize("way", ["move", "stream", "copy"])
+@pytest.mark.parametrize("way", ["move", "stream", "copy", "snapshot", "restore"])
 async def test_a_volume_made_of_another_one_is_on_the_disk(storage: DirStorage, way: str) -> None:
     """That one may be removed next."""
     volume, made = (VolumeSpec(POOL, name) for name in ("v", "made"))
     (await storage.create_volume(volume) / "rootfs/file").write_bytes(b"x" * 100_000)
+    path = storage.volume_path(made)
     if way == "copy":
         await storage.copy_volume(volume, made)
+    elif way == "snapshot":
+        await storage.create_snapshot(volume, "s")
+        path = storage.snapshot_path(volume, "s")
+    elif way == "restore":
+        await storage.create_snapshot(volume, "s")
+        await storage.restore_snapshot(volume, "s")
+        path = storage.volume_path(volume)
     else:
         async with storage.receiver(made, "tar", moves=way == "move") as receiver:
             await receiver.receive("", storage.send(volume, "", "tar"))
             await receiver.keep()
-    extents = await commands.run("filefrag", "-v", str(storage.volume_path(made) / "rootfs/file"))
+    extents = await commands.run("filefrag", "-v", str(path / "rootfs/file"))
     assert "delalloc" not in extents

@@ -273,7 +273,8 @@ class Forwarder:
             try:
                 upstream = await session.ws_connect(url, headers=headers, max_msg_size=0)
             except aiohttp.WSServerHandshakeError as error:
-                raise MemberError(f"Another member refused the stream: {error.message}", status=error.status) from error
+                status = max(error.status, 400)  # what has no stream answers as ever
+                raise MemberError(f"Another member refused the stream: {error.message}", status=status) from error
             except (aiohttp.ClientError, TimeoutError, OSError) as error:
                 raise MemberUnreachableError(NOT_READY, remedy=repr(error)) from error
             async with upstream:

@@ -15,6 +15,7 @@ from pathlib import Path
 import pytest
 
 ONE_AT_A_TIME = Path(tempfile.gettempdir(), "incus-actors-tests-zfs.lock")
+KNOWN_POOLS = Path("/var/lib/zfs/zpool.cache")
 HANGS_S = 30  #: a `zpool list` that takes longer takes for ever
 
 #: why what uses ZFS fails from now on, if zfs-fuse itself was given up; tests/conftest.py makes skips of such failures
@@ -60,6 +61,7 @@ def _daemon(directory: Path) -> Iterator[None]:
         return
     if shutil.which("zfs-fuse", path="/usr/sbin:/sbin") is None:
         pytest.skip("ZFS does not answer, and there is no zfs-fuse: apt-get install zfs-fuse")
+    known = KNOWN_POOLS.read_bytes() if KNOWN_POOLS.exists() else None
     with (directory / "log").open("wb") as log:
         daemon = subprocess.Popen(["zfs-fuse", "--no-daemon"], stdout=log, stderr=log, start_new_session=True)
     over = threading.Event()
@@ -82,3 +84,8 @@ def _daemon(directory: Path) -> Iterator[None]:
             given_up.append("zfs-fuse did not end")
             daemon.kill()
             daemon.wait(20)
+        # Pools that a test has left would be looked for by each later zfs-fuse: twenty of them, and `zpool list` takes seconds
+        if known is None:
+            KNOWN_POOLS.unlink(missing_ok=True)
+        else:
+            KNOWN_POOLS.write_bytes(known)

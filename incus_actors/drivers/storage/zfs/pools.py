@@ -251,7 +251,7 @@ class ZfsPools(MountedPools):
     async def unmount(self, dataset: str) -> None:
         """Unmount a dataset if it is mounted. Raises DriverError."""
         if await tools.mounted(dataset):
-            await run("zfs", "unmount", dataset)
+            await tools.when_free("zfs", "unmount", dataset)  # a reader that was cancelled may still be ending
 
     async def destroy(self, dataset: str) -> None:
         """Remove a dataset with its snapshots, and its mount point; nothing if it is gone. Raises DriverError for one
@@ -269,7 +269,9 @@ class ZfsPools(MountedPools):
             await on_pool(self._remove_mountpoint, path)
         try:
             await tools.when_free("zfs", "destroy", "-r", dataset)
-        except BaseException:
+        except BaseException as error:
+            if isinstance(error, CommandError) and tools.is_missing(error):  # somebody else was faster
+                return
             if path.is_absolute():
                 with contextlib.suppress(OSError):
                     await on_pool(path.mkdir, mode=0o700)

@@ -128,6 +128,8 @@ class Planner(Struct):
         for member in sorted({*bound, *self._barred, *(m for m, known in state.members.items() if known.lost)}):
             if member != self.me:
                 found += self._about(now_ms, state, member, bound.get(member, []), asked.get(member), choose)
+            elif state.member(member).lost:  # by an earlier leader
+                found += self._once(now_ms, TakeBack(member, state.member(member).losses))
         found += self._again(now_ms, state, choose, stuck)
         return found
 

@@ -324,6 +324,19 @@ def test_30_and_31_an_owner_is_back_in_the_middle(scene: Scene, moment: str) -> 
     assert scene.runs(scene.owner) == scene.its - gone(), "what was not given away goes on where it is"
 
 
+def test_30_a_member_that_was_lost_comes_back_as_the_leader(scene: Scene) -> None:
+    """Nobody took it back, since that is the leader's business: it was shown as offline for as long as it led."""
+    power_off(scene.owner)
+    scene.until(lambda: scene.is_lost(scene.owner), GOAL_S)
+    scene.leader.hung_until_us = 10**12
+    scene.owner.start()
+    scene.wait(2)
+    scene.world.ask(scene.leader, lambda key: ev.Transfer(key, scene.owner.id))
+    scene.until(lambda: scene.world.leader() is scene.owner, 2)
+    assert scene.is_lost(scene.owner)
+    scene.until(lambda: not scene.is_lost(scene.owner), 2)
+
+
 @pytest.mark.parametrize("fault", ["dies before", "dies after", "sleeps after"], ids=["32 before", "32 after", "33"])
 def test_32_and_33_the_new_owner_fails_around_its_beginning(scenes: Callable[..., Scene], fault: str) -> None:
     """What has begun and has no current copy yet waits for its member."""

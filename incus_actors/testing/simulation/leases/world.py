@@ -392,6 +392,8 @@ class LeaseWorld(World):
             barred = sorted(leader.core.leadership.contacts.barred)
             if barred:
                 raise ViolationError("H-LIVE2", f"{barred} get no proofs although they ask")
+        if lost := sorted(member for member, known in self.book.states[-1].members.items() if known.lost):
+            raise ViolationError("H-LIVE2", f"{lost} count as lost although they are there")
         last = self.book.last
         self.run_until(self.now_us + 2_000_000)
         if self.book.last != last:

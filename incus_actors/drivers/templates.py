@@ -43,9 +43,8 @@ def mark(volume: Path, trigger: str) -> None:
     descriptor = os.open(marker, os.O_WRONLY | os.O_CREAT | os.O_EXCL | os.O_NOFOLLOW | os.O_CLOEXEC, 0o644)
     with os.fdopen(descriptor, "w") as file:
         file.write(f"{trigger}\n")
-        if (
-            trigger == "copy"
-        ):  # all else of a copy is on the disk by now; without this it would keep its original's name
+        # All else of a copy is on the disk by now; without this it would keep its original's name
+        if trigger == "copy":
             file.flush()
             os.fsync(descriptor)
             sync_directory(volume)

@@ -52,9 +52,8 @@ class Kept(Struct, eq=False):
     taken: frozenset[int] = frozenset()
     seldom: bool = False
     alone_ms: dict[int, int] = field(default_factory=dict)
-    spoils: bool = (
-        False  #: a stream broke at its difference, and took those of others along: it goes alone until one has come
-    )
+    #: A stream broke at its difference, and took those of others along: it goes alone until one has come
+    spoils: bool = False
 
     @property
     def pool(self) -> PoolSpec:

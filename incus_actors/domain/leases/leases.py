@@ -36,9 +36,8 @@ LOST: Final = f"{HIDDEN_PREFIX}lost"
 LEASE_MS: Final = 3000
 RATE: Final = 1.01  #: two machines' clocks run equally fast within 1 % (assumption A1)
 ACTING_MS: Final = 250  #: a guard freezes within this time behind a line
-ASKS: Final = (
-    5  #: questions for each length of a lease, as long as they are answered: what is left of it outlasts a cut of 2 s
-)
+#: Questions for each length of a lease, as long as they are answered: what is left of it outlasts a cut of 2 s
+ASKS: Final = 5
 
 
 class Standing(Struct, frozen=True):

@@ -64,9 +64,7 @@ def _lines(key: str, text: str, *, restricted: bool) -> str:
     for line in found:
         if not _CALL.fullmatch(line):
             raise BadRequestError(f"Invalid line in {key}: {line}")
-        if restricted and (call := line.split()[0]) in (
-            "ioctl",
-            "copy_file_range",
-        ):  # it could lift our rules for these
+        # It could lift our rules for these
+        if restricted and (call := line.split()[0]) in ("ioctl", "copy_file_range"):
             raise BadRequestError(f'"{call}" in {key} is forbidden in restricted projects')
     return "".join(f"{line}\n" for line in found)

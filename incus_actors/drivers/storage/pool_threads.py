@@ -37,9 +37,8 @@ async def to_the_end(work: Awaitable[R], within_s: float = 60.0) -> R:
     try:
         return (await asyncio.shield(step))[0]
     except asyncio.CancelledError:
-        await asyncio.wait(
-            [asyncio.gather(step, return_exceptions=True)], timeout=within_s
-        )  # the cancellation is the news
+        # Its own failure is not told: the cancellation is the news
+        await asyncio.wait([asyncio.gather(step, return_exceptions=True)], timeout=within_s)
         raise
 
 

@@ -13,6 +13,7 @@ import pytest
 
 from incus_actors.drivers.base import InstanceSpec
 from incus_actors.drivers.qemu import memory, vsock
+from incus_actors.drivers.qemu.domain import VSOCK
 from incus_actors.drivers.qemu.holding import Holding
 from incus_actors.tasks import let_others, spawn
 
@@ -101,7 +102,7 @@ async def test_one_that_is_thawed_while_its_disk_is_read_goes_on_afterwards(tmp_
 
 def test_a_device_of_the_kernels_stays(monkeypatch: pytest.MonkeyPatch) -> None:
     """libvirt calls it as we do ours. It was taken out, and nobody gave it back: the agent didn't answer any more."""
-    said = {"query-chardev": [{"label": "charserial0"}], "qom-list": [{"name": vsock.VSOCK}]}
+    said = {"query-chardev": [{"label": "charserial0"}], "qom-list": [{"name": VSOCK}]}
     monkeypatch.setattr(vsock, "ask", lambda _domain, command, _arguments=None: said[command])
     vsock.unplug(None)
     vsock.plug(None)

@@ -21,9 +21,10 @@ from incus_actors.drivers.commands import CommandError
 from incus_actors.drivers.images.archive import ArchiveLimits
 from incus_actors.drivers.poured import Poured
 from incus_actors.drivers.storage import backup_files
-from incus_actors.drivers.storage.backup_files import Archive, FileItem, TreeItem, bytes_of, without_end, write_archive
+from incus_actors.drivers.storage.backup_files import Archive, FileItem, TreeItem, bytes_of, write_archive
 from incus_actors.drivers.storage.path_storage import tar_of, untar
 from incus_actors.drivers.storage.raw_stream import write_disk
+from incus_actors.drivers.storage.tar_parts import without_end
 from incus_actors.errors import BadRequestError
 
 

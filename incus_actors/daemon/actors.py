@@ -54,6 +54,8 @@ from incus_actors.daemon.shared import Shared
 from incus_actors.domain.leases.concerns import Concern
 from incus_actors.domain.leases.rates import differing
 from incus_actors.domain.placement import Candidate
+from incus_actors.drivers.networks.neighbours import forget_unresolved
+from incus_actors.drivers.networks.netlink import in_thread
 from incus_actors.errors import ApiError
 from incus_actors.gateway.event_relay import EventRelay, EventRelayActor
 from incus_actors.gateway.image_transfer import MemberImages
@@ -163,6 +165,8 @@ def _protected(shared: Shared, host: Host, warnings: WarningService, volumes: Me
     host.leases = keeper = LeaseKeeper(host, shared.actors, shared.drivers.lease_groups, copies)
     host.exposed_s, host.stuck_copies = sender.exposed_s, sender.stuck
     keeper.clocks = lambda: differing(shared.heartbeats.clock_rates(), shared.consensus.status().leader)
+
+    keeper.reconnect = lambda: shared.lanes.reconnect(lambda hosts: in_thread(lambda: forget_unresolved(hosts)))
 
     async def concerned(concern: Concern, member: int, text: str) -> None:
         await warnings.tell(WarningKind[concern.name], text, member_id=member)

@@ -8,12 +8,13 @@ from __future__ import annotations
 
 import asyncio
 import logging
-from collections.abc import Callable, Collection, Sequence
+from collections.abc import Callable, Collection, Iterable, Sequence
 from typing import TypeVar
 
 from incus_actors.consensus.core.messages import Envelope
 from incus_actors.consensus.core.types import Member, MemberId, Role
 from incus_actors.consensus.lane import LaneListener
+from incus_actors.tasks import spawn
 from incus_actors.transport.codec import CONTROL_MAX, CodecError, VersionError, decode, encode
 from incus_actors.transport.keys import CurveKeys
 from incus_actors.transport.lane import Lane
@@ -51,12 +52,28 @@ class ControlLane(Lane):
         super().__init__(keys, bind_host, port, options, lambda address: address.control_port)
         self._listener: LaneListener | None = None
         self._loop: asyncio.AbstractEventLoop | None = None
+        self._voters: set[MemberId] = set()
 
     async def start(self, listener: LaneListener) -> None:
         """Bind and dial. Raises OSError if the port is taken."""
         self._listener = listener
         self._loop = asyncio.get_running_loop()
         self._mesh.start(*self._bind)
+
+    def set_peers(self, members: Iterable[Member], own_id: MemberId) -> None:
+        """See Lane."""
+        members = tuple(members)
+        self._voters = {member.id for member in members if member.role is Role.VOTER}
+        super().set_peers(members, own_id)
+
+    def missing_voters(self) -> list[str]:
+        """Return the hosts of the voters that we have no connection to."""
+        return [dialer.target[0] for dialer in self._mesh.unconnected(self._voters)]
+
+    def knock(self) -> None:
+        """Try whether these can be reached again, and dial them at once if so."""
+        for dialer in self._mesh.unconnected(self._voters):
+            spawn(dialer.knock(), name=f"knock at {dialer.target[0]}")
 
     def _watched(self, members: Sequence[Member], own_id: MemberId) -> Collection[MemberId]:
         """Between a spare and anybody but its leader, who talks to it all the time, there is nothing to be said."""

@@ -11,7 +11,7 @@ import errno
 import logging
 import os
 import secrets
-from collections.abc import Callable
+from collections.abc import Awaitable, Callable
 from pathlib import Path
 
 import msgspec
@@ -159,6 +159,16 @@ class Lanes:
         else:
             await control.on_own_loop(lambda: control.rebind(endpoint.host, endpoint.control_port))
             bulk.rebind(endpoint.host, endpoint.bulk_port)
+
+    async def reconnect(self, prepare: Callable[[list[str]], Awaitable[None]]) -> None:
+        """Try once, now, to reach the voters that the control lane has no connection to; `prepare` is given their hosts before. Raises what
+        that raises, RuntimeError if the lane does not run."""
+        control, _ = self._running()
+        if hosts := await control.on_own_loop(control.missing_voters):
+            try:
+                await prepare(hosts)
+            finally:
+                await control.on_own_loop(control.knock)
 
     def counters(self) -> dict[str, dict[str, int]]:
         """Return the counters of each running lane, by its name."""

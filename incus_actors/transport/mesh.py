@@ -212,6 +212,10 @@ class Mesh:
         """Return the peers that both directions of the link stand with."""
         return frozenset(member for member, link in self._links.items() if link.up)
 
+    def unconnected(self, members: Collection[int]) -> list[Dialer]:
+        """Return the dialers of those of `members` that we have no connection to."""
+        return [dialer for member, dialer in self._dialers.items() if member in members and not dialer.up]
+
     def refusing(self) -> frozenset[int]:
         """Return the peers that refused our key when we last dialled them."""
         return frozenset(member for member, dialer in self._dialers.items() if dialer.refused)

@@ -13,6 +13,7 @@ import zmq
 from zmq.utils import z85
 
 from incus_actors.transport.address import endpoint
+from incus_actors.transport.evidence import probe
 from incus_actors.transport.keys import CurveKeys
 from incus_actors.transport.options import LaneOptions
 from incus_actors.transport.pump import Monitor, PumpSet
@@ -20,6 +21,7 @@ from incus_actors.transport.tally import Tally
 
 REDIAL_MIN_S = 0.02
 REDIAL_MAX_S = 0.5
+KNOCK_S = 0.1
 STEADY_S = 0.2  #: a connection that lasted this long is re-dialled at once
 
 _FAILED = {
@@ -110,6 +112,12 @@ class Dialer:
             if self._retry is not None:
                 self._retry.cancel()
             self._open()
+
+    async def knock(self) -> None:
+        """Dial anew at once if the peer can be reached again: libzmq's attempts may be 0.75 s apart. One that has just begun is left alone."""
+        there = await probe(*self.target[:2], timeout_s=KNOCK_S) == "alive"
+        if there and self._socket is not None and self._loop.time() - self._since >= self._options.connect_ms / 1000:
+            self.hurry()
 
     def send(self, data: bytes) -> str:
         """Queue one frame; returns "", "down" or "full"."""

@@ -7,14 +7,18 @@ import os
 import subprocess
 import sys
 import threading
+from functools import partial
 from pathlib import Path
 
 import pytest
 from lane_kit import DEADLINE_S, Ear, envelope, until
+from msgspec.structs import replace
 
 from incus_actors.consensus.core import messages as m
-from incus_actors.consensus.core.types import Member
+from incus_actors.consensus.core.types import Member, Role
+from incus_actors.transport import lanes
 from incus_actors.transport.address import AddressError, parse_address
+from incus_actors.transport.control_lane import CONTROL_OPTIONS, ControlLane
 from incus_actors.transport.frames import ActorFrame
 from incus_actors.transport.lanes import PORTS, Lanes
 
@@ -204,3 +208,37 @@ async def test_a_move_that_came_to_nothing_is_undone(tmp_path: Path) -> None:
         await refused("127.0.0.3", parse_address(moved).control_port)
     finally:
         await daemon.stop()
+
+
+async def test_reconnecting_does_not_sit_out_a_back_off(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    """As behind a cut; the other one doesn't dial, which would hurry us, too."""
+    slow = replace(CONTROL_OPTIONS, reconnect_ms=600_000, reconnect_max_ms=0, connect_ms=50)
+    monkeypatch.setattr(lanes, "ControlLane", partial(ControlLane, options=slow))
+    for name in "ab":
+        (tmp_path / name).mkdir()
+    owner, voter = Daemon(tmp_path / "a"), Daemon(tmp_path / "b")
+    prepared: list[list[str]] = []
+
+    async def prepare(hosts: list[str]) -> None:
+        prepared.append(hosts)
+
+    await owner.start()
+    await voter.start()
+    try:
+        own, there = await owner.lanes.open("127.0.0.1"), await voter.lanes.open("127.0.0.2")
+        port = parse_address(there).control_port
+        await voter.set_peers([Member(1, own.replace("127.0.0.1", "127.0.0.9"))], 2)
+        await voter.control.on_own_loop(voter.control.unbind)
+        await refused("127.0.0.2", port)
+        spare = Member(3, f"127.0.0.3:1:1:{'0' * 64}", Role.SPARE)
+        await owner.set_peers([Member(1, own, Role.SPARE), Member(2, there), spare], 1)
+        await asyncio.sleep(0.1)  # for its one attempt
+        await voter.control.on_own_loop(lambda: voter.control.rebind("127.0.0.2", port))
+        async with asyncio.timeout(DEADLINE_S):
+            while await owner.control.on_own_loop(owner.control.missing_voters):
+                await owner.lanes.reconnect(prepare)
+                await asyncio.sleep(0.1)
+        assert prepared[0] == ["127.0.0.2"]
+    finally:
+        await owner.stop()
+        await voter.stop()

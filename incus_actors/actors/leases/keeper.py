@@ -12,7 +12,7 @@ import contextlib
 import logging
 import secrets
 import time
-from collections.abc import Callable, Coroutine, Mapping
+from collections.abc import Awaitable, Callable, Coroutine, Mapping
 from typing import Any, Final
 
 from incus_actors.actors.host import INSTANCES_PATH, Host
@@ -79,6 +79,7 @@ class LeaseKeeper:
         self._refusal = ""
         self._asked_s = 0.0
         self.clocks: Callable[[], list[int]] = list  #: whose run at another rate: leases can't be measured
+        self.reconnect: Callable[[], Awaitable[None]] | None = None  #: tries to reach the voters now, not in a while
         self._settings = Settings()
         self._lingers = False
         self._leaving: set[int] = set()  #: they are being ended here, because others run them
@@ -317,6 +318,8 @@ class LeaseKeeper:
         if time.monotonic() - self._asked_s >= every_s and (guarded.answers or not guarded):
             self._asked_s = time.monotonic()
             self._begin(self._ask(holder), "leases: ask for a proof")
+            if holder.is_overdue(self._now()):
+                self._begin(self._reconnect(), "leases: reconnect")
             with contextlib.suppress(TimeoutError):  # one look, and one word with the guard, for both
                 async with asyncio.timeout(min(PROOF_S, every_s / 2)):
                     await self._due.wait()
@@ -363,6 +366,13 @@ class LeaseKeeper:
         if proof is not None:
             holder.proven(ticket, proof.index, proof.asked)
             self._due.set()  # the guard is to know the new lines at once
+
+    async def _reconnect(self) -> None:
+        try:
+            if self.reconnect is not None:
+                await self.reconnect()
+        except (OSError, RuntimeError) as error:
+            _log.debug("leases: reconnecting can't be hurried: %s", error)
 
     async def _propose(self, holder: Holder, proposal: Proposal) -> None:
         """Propose once; what becomes of it is seen in the rows, too."""

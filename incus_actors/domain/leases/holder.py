@@ -174,12 +174,16 @@ class Holder(Struct):
         return None if self._lease is None else self._lease[0]
 
     def ask_every_ms(self, now: Moment) -> int:
-        """Return how far questions are apart now: closely from one that had no answer until the leader has surely given up, so that a cut which ends in
-        time costs nothing."""
-        usual_ms, lease = self.lease_ms // ASKS, self.lease
-        if lease is None or lease.plus(usual_ms + AGAIN_MS).is_ahead_of(now):
-            return usual_ms
-        return min(AGAIN_MS, usual_ms) if lease.plus(2 * self.lease_ms).is_ahead_of(now) else usual_ms
+        """Return how far questions are apart now: closely while an answer is overdue, so that a cut which ends in time costs nothing."""
+        usual_ms = self.lease_ms // ASKS
+        return min(AGAIN_MS, usual_ms) if self.is_overdue(now) else usual_ms
+
+    def is_overdue(self, now: Moment) -> bool:
+        """Return whether a question has had no answer, and the leader may not have given up yet."""
+        lease = self.lease
+        if lease is None or lease.plus(self.lease_ms // ASKS + AGAIN_MS).is_ahead_of(now):
+            return False
+        return lease.plus(2 * self.lease_ms).is_ahead_of(now)
 
     @property
     def waits(self) -> bool:

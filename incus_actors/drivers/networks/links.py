@@ -15,7 +15,15 @@ from typing import Final
 
 from msgspec import Struct
 
-from incus_actors.drivers.networks.netlink import LinkAddress, address_of, attributes_of, dump, in_thread, link_of
+from incus_actors.drivers.networks.netlink import (
+    LinkAddress,
+    address_of,
+    attributes_of,
+    dump,
+    in_thread,
+    link_of,
+    route_socket,
+)
 
 _RTM_GETLINK, _RTM_GETADDR = 18, 22
 _IFLA_LINK, _IFLA_MASTER, _IFLA_LINKINFO, _IFLA_STATS64 = 5, 10, 18, 23
@@ -67,7 +75,7 @@ _seen: list[_Seen] = []  #: in this turn of the event loop
 async def look(*, only_addresses: bool = False) -> None:
     """Ask the kernel in a thread. What is called right after this, without waiting for anything else, needs not ask again: `addresses`,
     and `links` unless `only_addresses`. Raises OSError."""
-    with _socket() as kernel:  # opened here: it looks into the namespace of who opens it
+    with route_socket() as kernel:  # opened here: it looks into the namespace of who opens it
         _seen.append(await in_thread(lambda: _Seen(None if only_addresses else _links(kernel), _addresses(kernel))))
     asyncio.get_running_loop().call_soon(_seen.clear)
 
@@ -76,7 +84,7 @@ def links() -> list[Link]:
     """Return all interfaces in the order of their index. Blocks, but for who has just awaited `look`. Raises OSError."""
     if _seen and (known := _seen[-1].links) is not None:
         return list(known)
-    with _socket() as kernel:
+    with route_socket() as kernel:
         return _links(kernel)
 
 
@@ -84,7 +92,7 @@ def addresses() -> list[LinkAddress]:
     """Return the addresses of all interfaces, IPv4 first. Blocks as `links` does. Raises OSError."""
     if _seen:
         return list(_seen[-1].addresses)
-    with _socket() as kernel:
+    with route_socket() as kernel:
         return _addresses(kernel)
 
 
@@ -96,12 +104,6 @@ def _links(kernel: socket.socket) -> list[Link]:
 def _addresses(kernel: socket.socket) -> list[LinkAddress]:
     found = [address_of(body) for body in _dump(kernel, _RTM_GETADDR, 8)]
     return sorted(found, key=lambda address: address.family)
-
-
-def _socket() -> socket.socket:
-    kernel = socket.socket(socket.AF_NETLINK, socket.SOCK_RAW | socket.SOCK_CLOEXEC, socket.NETLINK_ROUTE)
-    kernel.settimeout(1)  # it answers at once; this is only against surprises
-    return kernel
 
 
 def _dump(kernel: socket.socket, kind: int, header_bytes: int) -> Iterator[bytes]:

@@ -35,7 +35,7 @@ _threads = ThreadPoolExecutor(4, "netlink")  #: of its own: who waits for the ke
 _CLONE_NEWNET = 0x40000000
 _SIOCGSKNS = 0x894C  #: which network namespace a socket is of
 _RTM_GETLINK, _RTM_GETADDR = 18, 22
-_NLM_F_REQUEST, _NLM_F_DUMP = 1, 0x300
+_NLM_F_REQUEST, _NLM_F_ACK, _NLM_F_DUMP = 1, 4, 0x300
 _NLMSG_ERROR, _NLMSG_DONE = 2, 3
 _IFLA_ADDRESS, _IFLA_IFNAME, _IFLA_MTU, _IFLA_LINK, _IFLA_STATS64, _IFLA_LINK_NETNSID = 1, 3, 4, 5, 23, 37
 _IFLA_LINKINFO, _INFO_KIND = 18, 1
@@ -127,11 +127,25 @@ class NamespaceNetwork:
                 os.close(namespace)
 
 
+def route_socket() -> socket.socket:
+    """Return a socket that talks to the kernel about the network namespace of who opens it. Raises OSError."""
+    kernel = socket.socket(fileno=_open_socket())
+    kernel.settimeout(1)  # it answers at once; this is only against surprises
+    return kernel
+
+
 def dump(kernel: socket.socket, sequence: int, kind: int, header_bytes: int) -> Iterator[bytes]:
     """Yield the bodies of all messages that answer a dump request. Raises OSError."""
-    flags = _NLM_F_REQUEST | _NLM_F_DUMP
-    size = _HEADER.size + header_bytes
-    kernel.send(_HEADER.pack(size, kind, flags, sequence, 0) + bytes(header_bytes))
+    return _exchange(kernel, sequence, kind, _NLM_F_DUMP, bytes(header_bytes))
+
+
+def request(kernel: socket.socket, kind: int, body: bytes) -> bytes:
+    """Return the body of the one answer to a request, nothing if it is only acknowledged. Raises OSError."""
+    return b"".join(_exchange(kernel, kind, kind, _NLM_F_ACK, body))
+
+
+def _exchange(kernel: socket.socket, sequence: int, kind: int, flags: int, body: bytes) -> Iterator[bytes]:
+    kernel.send(_HEADER.pack(_HEADER.size + len(body), kind, _NLM_F_REQUEST | flags, sequence, 0) + body)
     while True:
         data = kernel.recv(1 << 17)
         while len(data) >= _HEADER.size:
@@ -143,6 +157,8 @@ def dump(kernel: socket.socket, sequence: int, kind: int, header_bytes: int) -> 
                     return
                 if answer == _NLMSG_ERROR:
                     number = -int(struct.unpack_from("=i", data, _HEADER.size)[0])
+                    if not number:
+                        return  # the acknowledgement
                     raise OSError(number, os.strerror(number))
                 yield data[_HEADER.size : length]
             data = data[(length + 3) & ~3 :]

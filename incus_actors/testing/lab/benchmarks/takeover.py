@@ -13,7 +13,7 @@ from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
 from functools import partial
 from itertools import pairwise
-from typing import Any
+from typing import Any, NamedTuple
 
 from incus_actors.testing.lab.benchmarks.everyday import IMAGE, Row, client, sample, tiny_image
 from incus_actors.testing.lab.benchmarks.idle_copies import INSTANCES, idle_cost
@@ -23,9 +23,17 @@ from incus_actors.testing.lab.processes import LabMember
 
 PRODUCT = "incus_actors"
 PREFIX = "hab"
-#: The first is to cost nothing. The second a pause at most: packets are dropped for it, since a pulled cable lasts until the kernel's next
-#: ARP request, up to a second longer
-CABLE_S, DROPPED_S = 2.0, 2.8
+
+
+class Cut(NamedTuple):
+    """For so long a member's cable is pulled, or else its packets are dropped."""
+
+    seconds: float
+    cable: bool
+
+
+#: The first is to cost nothing, the others a pause at most
+CUTS = (Cut(2.0, cable=True), Cut(2.9, cable=True), Cut(2.9, cable=False))
 
 
 class TakeoverBench:
@@ -65,7 +73,7 @@ class TakeoverBench:
                 f"copies and leases of {INSTANCES} idle instances take {idle:.1f} % of a processor, on all members together"
             )
             self._count(cluster)
-            cuts = [row for cut_s in (CABLE_S, DROPPED_S) if self.cuts for row in self._cuts(cluster, cut_s)]
+            cuts = [row for cut in CUTS if self.cuts for row in self._cuts(cluster, cut)]
             for number in range(self.runs):
                 if self.together:
                     self._gather(cluster, cluster.members[number % len(cluster.members)])
@@ -104,7 +112,7 @@ class TakeoverBench:
             client(one, "file", "push", "--mode", "0755", str(script), f"{name}/etc/rc")
             client(one, "start", name)
 
-    def _cuts(self, cluster: LabCluster, cut_s: float) -> list[Row]:
+    def _cuts(self, cluster: LabCluster, cut: Cut) -> list[Row]:
         """Cut a follower off again and again: for how long does its first instance stand still, and how often does it begin anew?"""
         still_s, again = [], 0
         for number in range(self.cuts):
@@ -114,7 +122,7 @@ class TakeoverBench:
             owner = followers[row["member"]]
             time.sleep(1 + number * 0.07 % 0.6)  # at any moment between two questions
             began_s, at = now_s(), cluster.members.index(owner) + 1
-            _cut(cluster, at, cut_s)
+            _cut(cluster, at, cut)
             time.sleep(2.5)
             if begun_again(cluster.members, row["name"], began_s):
                 again += 1
@@ -122,8 +130,11 @@ class TakeoverBench:
             counts = [one for life in lives(owner, row["name"]).values() for one in life if one > began_s]
             still_s.append(max(later - sooner for sooner, later in pairwise([*sorted(counts), now_s()])))
             self.say(f"cut {number + 1}: at most {still_s[-1]:.2f} s between two counts")
+        how = "cable pulled" if cut.cable else "packets dropped"
         return [
-            sample(f"cut off for {cut_s:g} s: longest time between two counts", PRODUCT, "s", still_s or [math.inf]),
+            sample(
+                f"{how} for {cut.seconds:g} s: longest time between two counts", PRODUCT, "s", still_s or [math.inf]
+            ),
             sample(f"… restarts in {self.cuts} cuts", PRODUCT, "", [again], 0),
         ]
 
@@ -179,18 +190,18 @@ class TakeoverBench:
         return victim
 
 
-def _cut(cluster: LabCluster, member: int, cut_s: float) -> None:
-    network, until_s = cluster.network, time.monotonic() + cut_s
+def _cut(cluster: LabCluster, member: int, cut: Cut) -> None:
+    network, until_s = cluster.network, time.monotonic() + cut.seconds
     assert network is not None
     others = [number + 1 for number in range(len(cluster.members)) if number + 1 != member]
-    if cut_s == CABLE_S:
+    if cut.cable:
         network.cut(member)
     else:
         network.drop_from(member, others)
         for other in others:
             network.drop_from(other, [member])
     time.sleep(until_s - time.monotonic())
-    if cut_s == CABLE_S:
+    if cut.cable:
         network.heal(member)
     else:
         for one in (member, *others):

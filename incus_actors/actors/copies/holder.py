@@ -19,6 +19,7 @@ from incus_actors.actors.host import Host, pool_spec
 from incus_actors.actors.instances.arrivals import OpenDeparture
 from incus_actors.actors.instances.copies import lacking_bridge
 from incus_actors.actors.instances.disks import spec_of
+from incus_actors.actors.storage import growth
 from incus_actors.domain.generations import key_of, newest, of, position, snapshot_name
 from incus_actors.domain.instance_config import is_true, start_priority
 from incus_actors.domain.leases.leases import SHARED
@@ -153,6 +154,8 @@ class CopyHolder:
                 await stream.head()  # the owner still waits for this very message: what it wants to be kept is so
                 await self._make_room(pool, generations, message, refusals)
                 found = await generations.take_in(pool, _accepted(stream, refusals))
+            come = {part.name: part.instance_id for part in message.parts if found.get(part.name) == ""}
+            refusals |= await growth.drop_overgrown(self._host, pool, generations, come)
         return [refusals[part.name] or found.get(part.name, "it has not come") for part in message.parts]
 
     async def _make_room(

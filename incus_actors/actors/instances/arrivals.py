@@ -23,6 +23,7 @@ from incus_actors.actors.instances.live import Live, OpenSocket
 from incus_actors.actors.plans.plans import Plans
 from incus_actors.actors.runtime.actor import Actor, Later
 from incus_actors.actors.runtime.messages import remote_message
+from incus_actors.actors.storage import growth
 from incus_actors.actors.storage.messages import ReceiveVolume
 from incus_actors.consensus.commit import DuplicateError
 from incus_actors.domain.instances import root_disk
@@ -187,7 +188,8 @@ class ArrivalsActor(Actor):
                 stream = Unpacking(self._while_wanted(chunks, message.claim))
                 head = await stream.head()
                 parts = self._parts(stream, message, volume)
-                taking = ReceiveVolume(volume, head.form, parts, moves=True)
+                bounded = msgspec.structs.replace(volume, most_bytes=growth.most_bytes(host, record, volume))
+                taking = ReceiveVolume(bounded, head.form, parts, moves=True)
                 await self.context.system.ref(STORAGE_PATH).ask(taking, deadline_s=WORK_S)
             if message.live is not None:
                 await live.take_in(host, self.context.system, record, message.live, self._connect)

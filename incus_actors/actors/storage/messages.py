@@ -123,7 +123,7 @@ class CopyVolume(Struct, frozen=True):
 
 class ReceiveVolume(Struct, frozen=True):
     """Make a volume of streams: (snapshot or "", bytes), the volume itself last. `moves`: it has to leave another member, so it is taken
-    even if more is in it than its size allows, and answered as soon as it is there; what has only helped is removed after that."""
+    even if more is in it than its size allows (see `most_bytes`), and answered as soon as it is there; what has only helped is removed after that."""
 
     volume: VolumeSpec
     form: str

@@ -1,7 +1,7 @@
 """A tenant who keeps files of deleted volumes open keeps their space, which no row counts any more.
 
-Owns what is done about that in restricted projects that limit their disks; used by StorageActor. Must never keep an instance from leaving
-its member: a move is not refused, nor the deletion of an instance's volume.
+Owns what is done about that in restricted projects that limit their disks; used by StorageActor. Must never refuse the deletion of an
+instance's volume: that would keep it from leaving its member.
 """
 
 from __future__ import annotations
@@ -21,7 +21,7 @@ _REMEDY: Final = "close the files that instances have open there, or stop the in
 
 async def delete(host: Host, driver: StorageDriver, volume: VolumeSpec) -> None:
     """Delete a volume. Raises DriverError, and MemberError while a custom one keeps its space: so its row stays, and counts."""
-    if not isinstance(driver, FreesLater) or _limit(host, volume) is None:
+    if not isinstance(driver, FreesLater) or limit_of(host, volume) is None:
         await driver.delete_volume(volume)
         return
     await driver.delete_counted(volume)
@@ -33,13 +33,14 @@ async def delete(host: Host, driver: StorageDriver, volume: VolumeSpec) -> None:
 async def check_room(host: Host, driver: StorageDriver, volume: VolumeSpec) -> None:
     """Raise MemberError if a new volume's project has deleted ones that keep more than all it may have. Not at the first: the kernel may
     take minutes for those that nobody holds."""
-    if not isinstance(driver, FreesLater) or (limit := _limit(host, volume)) is None:
+    if not isinstance(driver, FreesLater) or (limit := limit_of(host, volume)) is None:
         return
     if not await driver.keeps_within(volume.pool, volume.project, limit):
         text = f'Deleted volumes of project "{volume.project}" still take more space in pool "{volume.pool.name}" than its limit'
         raise MemberError(text, remedy=_REMEDY)
 
 
-def _limit(host: Host, volume: VolumeSpec) -> int | None:
+def limit_of(host: Host, volume: VolumeSpec) -> int | None:
+    """Return what the volumes of a restricted project may take in this one's pool; None for other projects, and without a limit."""
     project = projects.project(host.database(), volume.project)
     return disk_limit(project.config, volume.pool.name) if project and restricted(project.config) else None

@@ -248,8 +248,7 @@ class StorageActor(Actor):
 
     async def _take_in(self, message: ReceiveVolume) -> None:
         driver = self._driver(message.volume.pool)
-        if not message.moves:
-            await open_files.check_room(self._host, driver, message.volume)
+        await open_files.check_room(self._host, driver, message.volume)
         async with AsyncExitStack() as stack:
             coming = driver.receiver(message.volume, message.form, moves=message.moves)
             receiver = await stack.enter_async_context(coming)

@@ -8,7 +8,7 @@ generations are still wanted.
 from __future__ import annotations
 
 from collections.abc import AsyncGenerator, AsyncIterator, Awaitable, Callable, Collection, Mapping, Sequence
-from typing import Final, Protocol, TypeAlias
+from typing import Final, Protocol, TypeAlias, runtime_checkable
 
 from msgspec import Struct, field
 
@@ -56,6 +56,14 @@ class Captured(Struct, frozen=True):
     made: Collection[str]
     failed: Mapping[str, str]
     gone: Collection[str] = ()
+
+
+@runtime_checkable
+class Weighs(Protocol):
+    """Generations that can take more room than what they were sent from: holes and pieces of compressed files may be written out."""
+
+    async def weight(self, pool: PoolSpec, name: str) -> int:
+        """Return the bytes that a generation holds. Raises DriverError."""
 
 
 class Generations(Protocol):

@@ -194,8 +194,9 @@ class PathStorage(PathTrees):
             await self.limit(volume.pool, tree, 0)  # its `room` would stay when the disk is made larger
         elif size := self.quota(volume):
             await self.limit(volume.pool, tree, size)
-            found = await self.measured(volume.pool, tree) if strict else None
-            if found is not None and found.used_bytes > self.room(volume):
+            most = self.room(volume) if strict else volume.most_bytes
+            found = await self.measured(volume.pool, tree) if most else None
+            if found is not None and found.used_bytes > most:
                 raise too_much(volume, found.used_bytes)
 
     async def resize_volume(self, volume: VolumeSpec, size: int) -> None:

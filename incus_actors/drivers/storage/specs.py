@@ -22,7 +22,8 @@ class PoolSpec(Struct, frozen=True):
 
 
 class VolumeSpec(Struct, frozen=True):
-    """`kind`: container, virtual-machine, custom, image. On disk `<pool>/<kind>s/<disk_name>`."""
+    """`kind`: container, virtual-machine, custom, image. On disk `<pool>/<kind>s/<disk_name>`. `most_bytes`: with more in it, it
+    is not even taken in a move; 0: no such end."""
 
     pool: PoolSpec
     name: str
@@ -30,6 +31,7 @@ class VolumeSpec(Struct, frozen=True):
     kind: str = "container"
     config: Config = field(default_factory=dict)
     content: ContentType = "filesystem"
+    most_bytes: int = 0
 
     @property
     def disk_name(self) -> str:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from pathlib import Path
+from typing import Any
 
 import pytest
 from copies_kit import Protection, Trees, leader_of, up_to_date
@@ -14,6 +15,7 @@ from incus_actors.domain.leases import concerns
 from incus_actors.domain.leases.concerns import Concern
 from incus_actors.domain.leases.leases import STATE
 from incus_actors.drivers.base import DriverError
+from incus_actors.drivers.storage.specs import Usage
 from incus_actors.errors import BadRequestError, MemberError
 from incus_actors.model.instances import InstanceSnapshotsPost, InstanceStatePut
 from incus_actors.model.volumes import BackupsPost, SnapshotsPost, VolumesPost
@@ -249,5 +251,53 @@ async def test_a_member_that_has_never_bound_anything_moves_by_copies_too(tmp_pa
         await moves.move(moves.to_member(1, other.server.consensus.member_id), ignore)
         assert "c1" in other.driver.running
         assert attached(other).read_text() == "1"
+        for protection in protections:
+            protection.close()
+
+
+async def test_what_has_grown_on_its_way_is_not_taken_from_a_tenant(tmp_path: Path, monkeypatch: Any) -> None:
+    """Neither in a move nor as a copy; nor does he get around the end of deleted disks that he keeps open by moving to and fro."""
+    async with machines(tmp_path, 2, clustered=True) as everybody:
+        (owner, other), held, kept, weighed = everybody, [1 << 30], [0], list[str]()
+
+        async def weight(_pool: object, name: str) -> int:
+            weighed.append(name)
+            return held[0]
+
+        async def measured(_pool: object, _path: Path) -> Usage:
+            return Usage(held[0], 0)
+
+        async def keeps_within(_pool: object, _project: str, most_bytes: int) -> bool:
+            return kept[0] <= most_bytes
+
+        for machine in everybody:
+            machine.storage.generations = Trees(machine.storage)
+        monkeypatch.setattr(other.storage.generations, "weight", weight, raising=False)
+        protections = [Protection(machine) for machine in everybody]
+        for protection in protections:
+            await protection.start()
+        await up_to_date(everybody)
+        await owner.add_image()
+        root = {"root": {"type": "disk", "path": "/", "pool": "local", "size": "64MiB"}}
+        await owner.create("moved", devices=root)
+        for key, value in (("restricted", "true"), ("limits.disk", "1GiB")):
+            await owner.execute("INSERT INTO projects_config (project_id, key, value) VALUES (1, ?, ?)", key, value)
+        for method in (measured, keeps_within):
+            monkeypatch.setattr(other.storage, method.__name__, method, raising=False)
+        for name in ("delete_counted", "is_freed"):
+            monkeypatch.setattr(other.storage, name, other.storage.delete_volume, raising=False)
+        moves, there = owner.instances.moves, other.server.consensus.member_id
+        with pytest.raises(MemberError, match="1024 MiB are in it"):
+            await moves.move(moves.to_member(1, there), ignore)
+        await owner.create("copied", config={"user.actors.ha": "copy"}, devices=root, start=True)
+        await until(lambda: weighed and weighed[0] not in generations_of(other))
+        assert not protections[0].sender.confirmed()
+
+        held[0], kept[0] = 64 << 20, 2 << 30
+        with pytest.raises(MemberError, match="still take more space"):
+            await moves.move(moves.to_member(1, there), ignore)
+        kept[0] = 0
+        await moves.move(moves.to_member(1, there), ignore)
+        await until(protections[0].sender.confirmed)
         for protection in protections:
             protection.close()

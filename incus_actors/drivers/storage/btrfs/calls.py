@@ -14,7 +14,7 @@ import struct
 import uuid
 from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
-from functools import partial
+from functools import cache, partial
 from pathlib import Path
 from typing import Final, ParamSpec, TypeVar
 
@@ -32,6 +32,7 @@ _NEITHER, _WRITES, _READS, _DIRECTION = (
 _READ_ONLY: Final = 2  #: in requests for a snapshot
 _IS_READ_ONLY: Final = 1  #: in what is told of a subvolume
 _SEND_ARGUMENTS: Final = struct.Struct("=qQQQQI28s")
+_SEND_AS_IT_IS: Final = 0x8 | 0x10  #: the version of the stream is named, and compressed data stays so
 _SNAPSHOT_ARGUMENTS: Final = struct.Struct("=qQQ32s4040s")
 _DESTROY_ARGUMENTS: Final = struct.Struct("=q4088s")
 _INFO: Final = struct.Struct("=Q256sQQQQ16s16s16sQQQQ16xQI4x")
@@ -144,14 +145,28 @@ def destroy(path: Path) -> None:
         os.close(parent)
 
 
+@cache
+def _sends_compressed() -> bool:
+    """Whether the kernel can send compressed files as they are (Linux 6.0): written out, they would take many times what a quota has counted."""
+    known = Path("/sys/fs/btrfs/features/send_stream_version")
+    return known.exists() and int(known.read_text()) >= 2
+
+
 def send(path: Path, before: int, output: int) -> None:
     """Write a read-only subvolume to the descriptor `output`: its difference to the subvolume with the id `before`, 0: all of it.
 
     Returns when all is written. Raises OSError, BrokenPipeError when nobody reads any more.
     """
+    flags, version = (_SEND_AS_IT_IS, 2) if _sends_compressed() else (0, 0)
     subvolume = os.open(path, os.O_RDONLY | os.O_DIRECTORY | os.O_NOFOLLOW)
     try:
-        _call(subvolume, _SEND, _SEND_ARGUMENTS.pack(output, 0, 0, before, 0, 0, b""), _SEND_ARGUMENTS.size, path)
+        _call(
+            subvolume,
+            _SEND,
+            _SEND_ARGUMENTS.pack(output, 0, 0, before, flags, version, b""),
+            _SEND_ARGUMENTS.size,
+            path,
+        )
     finally:
         os.close(subvolume)
 

@@ -359,6 +359,12 @@ class BtrfsStorage(PathStorage):
         found = await in_thread(kernel.counted, path)
         return None if found is None else Usage(used_bytes=found.referenced, total_bytes=found.limit)
 
+    async def weight(self, pool: PoolSpec, path: Path) -> int:
+        """Return what a subvolume holds; the pool counts from now on. Raises DriverError."""
+        await self._quotas.switch_on(self._default_path(pool))
+        found = await self.measured(pool, path)
+        return 0 if found is None else found.used_bytes
+
     async def counted(self, volume: VolumeSpec) -> Usage | None:
         """See StorageDriver: as with Incus, what it shares with its image or its snapshots is not its own."""
         found = await in_thread(kernel.counted, self.volume_path(volume))

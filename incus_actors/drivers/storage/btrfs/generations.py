@@ -140,6 +140,10 @@ class BtrfsGenerations:
         whole = await in_thread(_settled, directory, names)
         return {name: "" if name in whole else problem or "It held another generation" for name in names}
 
+    async def weight(self, pool: PoolSpec, name: str) -> int:
+        """See Weighs."""
+        return await self._storage.weight(pool, await on_pool(self._directory, pool) / name)
+
     async def drop(self, pool: PoolSpec, names: Collection[str]) -> Collection[str]:
         """See Generations."""
         return await in_thread(_remove, await on_pool(self._directory, pool), names)
@@ -165,8 +169,7 @@ class BtrfsGenerations:
         await on_pool(path.parent.mkdir, mode=0o711, parents=True, exist_ok=True)
         # At once, and not moved: that would count as a change.
         await in_thread(partial(kernel.snapshot, writable=True), directory / name, path)
-        if quota := storage.quota(volume):  # a new subvolume has none by itself
-            await storage.limit(pool, path, quota)
+        await storage.limit(pool, path, storage.quota(volume))  # it has none by itself, or one of long ago
 
 
 def _complete(directory: Path, *, parts: bool = False) -> dict[str, kernel.Subvolume]:

@@ -13,6 +13,7 @@ from pathlib import Path
 import pytest
 from actor_kit import until
 from drivers_kit import mounts_naming, stream
+from msgspec.structs import replace
 
 from incus_actors.drivers.base import DriverError
 from incus_actors.drivers.commands import CommandError
@@ -230,6 +231,10 @@ async def no_more_than_its_size(driver, pool, volume):
             ):
                 await receiver.receive("", watched(sending))
         assert form == "tar" or sum(found) < 12 << 20  # tar goes on with the files that have room
+    async with driver.receiver(replace(small, most_bytes=8 << 20), "btrfs", moves=True) as receiver:
+        await receiver.receive("", driver.send(volume, "", "btrfs"))
+        with pytest.raises(MemberError, match=r"3\d MiB are in it"):  # a tenant's doesn't grow on its way
+            await receiver.keep()
     assert subvolumes(driver, pool) == ["custom/default_v"]
     async with driver.receiver(
         small, "btrfs", moves=True

@@ -294,3 +294,21 @@ async def test_volumes_that_belong_together_are_kept_as_they_were_at_one_moment(
         counting.join()
     assert seen, "there was no moment at all"
     assert all(0 <= first - second <= 1 for first, second in seen), seen
+
+
+async def test_what_is_compressed_arrives_so_and_what_has_grown_can_be_weighed(sides) -> None:
+    """A quota counts what is left of a compressed file: 300 MiB became 820 MB on the member that a tenant moved to."""
+    old, new = sides
+    await old.driver.create_volume(old.volume("v"))
+    with old.file("v").open("wb") as file:
+        os.setxattr(file.fileno(), "btrfs.compression", b"zstd")
+        file.write(b"a" * (16 << 20))
+        file.flush()
+        os.fsync(file.fileno())
+        os.removexattr(file.fileno(), "btrfs.compression")
+    assert sum([len(chunk) async for chunk in old.driver.send(old.volume("v"), "", "btrfs")]) < 1 << 20
+    subprocess.run(["btrfs", "quota", "enable", new.driver.pool_path(new.pool)], check=True)
+    await old.capture(Subject(old.volume("v"), "", "v@1"))
+    await send(old, new, ("v@1", ""))
+    assert (new.place / "v@1/file").read_bytes() == b"a" * (16 << 20)
+    assert 0 < await new.driver.generations.weight(new.pool, "v@1") < 1 << 20

@@ -1,0 +1,58 @@
+"""A volume can take more room where it arrives than its quota has counted where it was: holes, shared data and pieces of compressed files
+may be written out.
+
+Owns how much of that is taken from restricted projects that limit their disks; used for moves and for copies that follow. Must never
+refuse a volume that is merely full.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from typing import Final
+
+from incus_actors.actors.host import Host
+from incus_actors.actors.storage.open_files import limit_of
+from incus_actors.domain.generations import newest
+from incus_actors.domain.instance_config import DISK_SIZE
+from incus_actors.drivers.storage.generations import Generations, Weighs
+from incus_actors.drivers.storage.sizes import own_size, too_much
+from incus_actors.drivers.storage.specs import PoolSpec, VolumeSpec
+from incus_actors.errors import UNREADABLE, ApiError
+from incus_actors.model.config_values import parse_size
+from incus_actors.state.queries import instances as queries
+from incus_actors.state.queries.instances import InstanceRecord
+
+SPARE_BYTES: Final = 16 << 20  #: for the metadata of small volumes
+
+
+def most_bytes(host: Host, record: InstanceRecord, volume: VolumeSpec) -> int:
+    """Return what the root `volume` of an instance may hold when it has arrived, 0 for any amount: a quarter more than it counts for."""
+    if volume.is_disk or limit_of(host, volume) is None:
+        return 0
+    size = own_size(volume)
+    sizes = size, parse_size(queries.volatile(host.database(), record.id).get(DISK_SIZE) or str(size))
+    return max(sizes) * 5 // 4 + SPARE_BYTES if all(sizes) else 0
+
+
+async def drop_overgrown(
+    host: Host, pool: PoolSpec, generations: Generations, come: Mapping[str, int]
+) -> dict[str, str]:
+    """Remove those of the generations that have `come` (name → instance) that hold too much; return name → why. Snapshots count for no
+    limit, and may be of a time when the disk was larger. Raises DriverError."""
+    refused: dict[str, str] = {}
+    if not isinstance(generations, Weighs):
+        return refused
+    records = queries.by_ids(host.database(), set(come.values()), whole=False)
+    for name, instance_id in come.items():
+        if not newest([name]) or (record := records.get(instance_id)) is None:
+            continue
+        try:
+            volume = host.volume_of(record)
+            most = most_bytes(host, record, volume)
+            if most and (held := await generations.weight(pool, name)) > most:
+                refused[name] = str(too_much(volume, held))
+        except (ApiError, *UNREADABLE) as error:  # of one instance: the others have their copies
+            refused[name] = f"its size can't be checked: {error}"
+    if refused:
+        await generations.drop(pool, list(refused))
+    return refused

@@ -12,12 +12,14 @@ from typing import TYPE_CHECKING, Any
 
 from msgspec import Struct
 
-from incus_actors.client.errors import OperationFailedError, RefusedError, ScriptError
+from incus_actors.client.errors import DisconnectedError, OperationFailedError, RefusedError, ScriptError
 from incus_actors.tasks import spawn
 
 if TYPE_CHECKING:
     from incus_actors.client.cluster import Cluster
     from incus_actors.client.link import Talk
+
+_JOINED = "joined"  #: the one stream of a command without input (docs/rest-api.md 9)
 
 
 class Result(Struct, frozen=True):
@@ -50,35 +52,40 @@ class _Command:
     def __init__(self, cluster: Cluster, operation: dict[str, Any], name: str, stdin: bytes) -> None:
         self.problems: list[ScriptError] = []
         self._cluster, self._operation = cluster, operation
-        self._held = spawn(self._hold(), name=f"hold on a command in {name}")
-        given = {"0": stdin, "1": None, "2": None}
-        self.streams = [spawn(self._whole(fd, data), name=f"{fd} of a command in {name}") for fd, data in given.items()]
+        self.written = {1: bytearray(), 2: bytearray()}  #: stdout and stderr
+        joined = _JOINED in operation["metadata"]["fds"]
+        self._held = [] if joined else [spawn(self._hold(), name=f"hold on a command in {name}")]
+        fds = (_JOINED,) if joined else ("0", "1", "2")
+        self.streams = [spawn(self._whole(fd, stdin), name=f"{fd} of a command in {name}") for fd in fds]
         self.ended = spawn(self._end(), name=f"end of a command in {name}")
 
     def close(self) -> None:
         """Let go; if it still runs, the member ends it."""
-        for task in (*self.streams, self.ended, self._held):
+        for task in (*self.streams, self.ended, *self._held):
             task.cancel()
 
     def _talk(self, fd: str) -> AbstractAsyncContextManager[Talk]:
         query = {"secret": self._operation["metadata"]["fds"][fd]}
         return self._cluster.talk("operations.websocket.get", query=query, id=self._operation["id"])
 
-    async def _whole(self, fd: str, data: bytes | None) -> bytes:
-        found = bytearray()
+    async def _whole(self, fd: str, stdin: bytes) -> None:
         try:
             async with self._talk(fd) as talk:
-                if data:
-                    await talk.send(data)
-                if data is not None:
+                if fd == "0":
+                    if stdin:
+                        await talk.send(stdin)
                     await talk.send("")  # the end, as over a websocket
-                while piece := await talk.receive():
-                    found += piece.encode() if isinstance(piece, str) else piece
+                while isinstance(piece := await talk.receive(), bytes):
+                    if fd == _JOINED:
+                        self.written[piece[0]] += piece[1:]
+                    elif fd != "0":
+                        self.written[int(fd)] += piece
+                if piece is None and fd != "0":
+                    raise DisconnectedError("The output of the command broke off")
         except ScriptError as problem:
             self.problems.append(problem)
             for other in self.streams:
                 other.cancel()
-        return bytes(found)
 
     async def _end(self) -> dict[str, Any] | ScriptError:
         try:
@@ -102,7 +109,9 @@ async def execute(
     DisconnectedError."""
     project, name = place
     body = {"command": command, "wait-for-websocket": True, "interactive": False, **more}
-    operation = await cluster.call("instances.exec", body, project=project, wait=False, name=name)
+    # Input needs a stream of its own: behind some that the command doesn't read, the member would not see that we have left
+    query = {} if stdin else {_JOINED: "true"}
+    operation = await cluster.call("instances.exec", body, project=project, query=query, wait=False, name=name)
     begun = _Command(cluster, operation, name, stdin)
     try:
         await asyncio.wait(begun.streams)
@@ -113,10 +122,12 @@ async def execute(
             raise last
         if begun.problems:
             raise OperationFailedError(last["err"], last) if last.get("err") else begun.problems[0]
-        _, output, errors = [task.result() for task in begun.streams]
+        for task in begun.streams:
+            task.result()
     finally:
         begun.close()
     code = (last.get("metadata") or {}).get("return")
     if code is None:
         raise OperationFailedError(str(last["err"]), last)
+    output, errors = map(bytes, begun.written.values())
     return Result(int(code), output, errors or str(last.get("err", "")).encode())  # such as "Command not found"

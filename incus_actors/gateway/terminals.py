@@ -8,11 +8,13 @@ may have one.
 from __future__ import annotations
 
 import asyncio
+import contextlib
 from typing import TYPE_CHECKING
 
 from incus_actors.drivers.base import ConsoleSession, ExecError, ExecSession
 from incus_actors.errors import ApiError
 from incus_actors.gateway.websockets import (
+    CHUNK_BYTES,
     CONTROL,
     DisplaySockets,
     OperationSocket,
@@ -31,6 +33,9 @@ if TYPE_CHECKING:
     from incus_actors.services.instances.access import Console
     from incus_actors.services.instances.exec import Command
 
+#: The only websocket of a command without input, where four would cost four handshakes with another member. The client's messages are
+#: those of "control"; each of ours begins with the number of its stream, 1 or 2.
+JOINED = "joined"
 _HANGUP = 1
 _KILL = 9
 
@@ -40,7 +45,9 @@ _KILL = 9
 
 def execute(operations: Operations, command: Command, *, project: str | None, caller: Caller) -> Operation:
     """Start the operation of a command; it runs when the client has connected its websockets, if it wants any."""
-    sockets = SocketSet.for_exec(interactive=command.interactive) if command.attached else None
+    sockets = None
+    if command.attached:
+        sockets = SocketSet((JOINED,)) if command.joined else SocketSet.for_exec(interactive=command.interactive)
 
     async def run(operation: Operation) -> None:
         client = _Client(operation.id, sockets)
@@ -86,8 +93,13 @@ class _Client:
         """Pump until the process has ended and all of its output is sent; return its exit code."""
         background, connected = [], self.connected
         if self._sockets is not None:
-            background.append(spawn(_control(session, self._sockets), name="exec control"))
-        if session.interactive:
+            control = JOINED if JOINED in connected else CONTROL
+            background.append(spawn(_control(session, self._sockets, control), name="exec control"))
+        if JOINED in connected:
+            session.stdin.close()
+            streams = enumerate((session.stdout, session.stderr), start=1)
+            outputs = [_numbered(reader, number, connected[JOINED]) for number, reader in streams if reader is not None]
+        elif session.interactive:
             background.append(spawn(_terminal_input(session, connected.get("0")), name="exec terminal"))
             outputs = [_output(session.stdout, connected.get("0"))]
         else:
@@ -112,6 +124,14 @@ async def _output(reader: asyncio.StreamReader, socket: OperationSocket | None) 
     return 0
 
 
+async def _numbered(reader: asyncio.StreamReader, number: int, socket: OperationSocket) -> int:
+    """Send a stream to its end, each piece behind its number. It is read to its end also when the client has left."""
+    with contextlib.suppress(ConnectionError):
+        while data := await reader.read(CHUNK_BYTES):
+            await socket.send(bytes((number,)) + data)
+    return await _output(reader, None)
+
+
 async def _input(session: ExecSession, socket: OperationSocket | None) -> None:
     if socket is None:
         session.stdin.close()
@@ -127,9 +147,9 @@ async def _terminal_input(session: ExecSession, socket: OperationSocket | None) 
         session.signal(_HANGUP)
 
 
-async def _control(session: ExecSession, sockets: SocketSet) -> None:
+async def _control(session: ExecSession, sockets: SocketSet, name: str) -> None:
     """Window sizes and signals; a client that vanishes takes its process with it, as in Incus."""
-    socket = await sockets.wait_for(CONTROL)
+    socket = await sockets.wait_for(name)
 
     def act(message: WindowResize | Signal) -> None:
         if isinstance(message, WindowResize):

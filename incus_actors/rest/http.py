@@ -62,7 +62,7 @@ class RouteSpec(msgspec.Struct, frozen=True):
     during_shutdown: answer also while the daemon stops (operations, events, internal).
     grows: what a request adds stays in the database, so none is taken while the project has its share there
         (services/projects/database_room.py).
-    upgrades: how many websockets the client connects next, as a rule: the ways to a member that has the instance
+    upgrades: says how many websockets the client connects next, as a rule: the ways to a member that has the instance
         are made at once.
     """
 
@@ -77,7 +77,7 @@ class RouteSpec(msgspec.Struct, frozen=True):
     own: bool = False
     during_shutdown: bool = False
     grows: bool = True
-    upgrades: int = 0
+    upgrades: Callable[[web.Request], int] = lambda _request: 0
 
 
 def _envelope(head: bytes, metadata: Any, status: int, headers: dict[str, str] | None) -> web.Response:

@@ -277,7 +277,7 @@ def endpoint(spec: RouteSpec, freshness: Freshness, answers: Answers) -> Handler
             headers = await freshness.barrier(request, spec) if requestor.trusted else {}
         except LeaderElsewhereError as better:
             await _ask_hooks(request, gateway, requestor)
-            return await gateway.forwarder.detour(request, better.member_id, upgrades=spec.upgrades)
+            return await gateway.forwarder.detour(request, better.member_id, upgrades=spec.upgrades(request))
         authorize_shared(request, spec, requestor, gateway.routing)
         await _ask_hooks(request, gateway, requestor)
         claim: Claim | None = request.get(CLAIM)
@@ -285,7 +285,7 @@ def endpoint(spec: RouteSpec, freshness: Freshness, answers: Answers) -> Handler
             return earlier
         member_id = await _elsewhere(request, spec, gateway, requestor)
         if member_id is not None:
-            return await gateway.forwarder.forward(request, member_id, upgrades=spec.upgrades)
+            return await gateway.forwarder.forward(request, member_id, upgrades=spec.upgrades(request))
         if request.method not in (hdrs.METH_GET, hdrs.METH_DELETE):  # what takes something away is always welcome
             gateway.operations.check_room(requestor)
             if spec.project_scoped and spec.grows:

@@ -44,6 +44,12 @@ async def test_launch_exec_files_and_delete(member, c):
     payload = os.urandom(3_000_000)
     result = await web.exec(["/bin/sh", "-c", "cat; echo err >&2; exit 3"], stdin=payload)
     assert (result.exit_status, result.output == payload, result.stderr) == (3, True, "err\n")
+    result = await web.exec(
+        ["/bin/sh", "-c", "cat; head -c 3000000 /dev/zero; echo err >&2; echo; exit 4"]
+    )  # one stream
+    assert (result.exit_status, result.output == bytes(3_000_000) + b"\n", result.stderr) == (4, True, "err\n")
+    with pytest.raises(RefusedError, match='"joined" needs "wait-for-websocket"'):
+        await c.call("instances.exec", {"command": ["true"]}, query={"joined": "true"}, name="web-1")
     await web.configure({"user.color": "blue"})
     assert (await web.refresh()).data["config"]["user.color"] == "blue"
     await web.delete(force=True)
@@ -101,7 +107,7 @@ async def test_a_command_ends_with_who_waits_for_it(member, c, tmp_path):
         return Path("/proc", file.read_text().strip(), "cmdline")
 
     first = await process()
-    assert first.read_bytes()
+    await until(lambda: first.read_bytes().startswith(b"sleep"))
     waiting.cancel()
     await until(lambda: not first.exists() or not first.read_bytes())
     with pytest.raises(OperationFailedError, match=r"/bin/sleep has taken longer than 0\.2 s"):

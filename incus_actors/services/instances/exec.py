@@ -42,13 +42,14 @@ class Client(Protocol):
 
 class Command(Struct, frozen=True):
     """A command that was checked and hasn't begun. `told`: what everybody may know of it; `attached`: the client talks with it through
-    websockets. `run` returns what the operation says of its end; it raises ExecError (127, 126) for one that can't run, and
+    websockets; `joined`: through a single one, and has no input. `run` returns what the operation says of its end; it raises ExecError (127, 126) for one that can't run, and
     BadRequestError when the instance has stopped meanwhile."""
 
     told: dict[str, Any]
     resources: dict[str, list[str]]
     interactive: bool
     attached: bool
+    joined: bool
     run: Callable[[Client], Awaitable[Mapping[str, Any]]]
 
 
@@ -103,8 +104,12 @@ class ExecService:
             "instance-exec", source, project=project, caller=caller, context={"command": excerpt(command)}, name=name
         )
 
-    def request(self, project: str, name: str, post: InstanceExecPost, caller: Caller) -> Command:
+    def request(
+        self, project: str, name: str, post: InstanceExecPost, caller: Caller, *, joined: bool = False
+    ) -> Command:
         """Return how a command runs. Raises as `prepare`."""
+        if joined and (post.interactive or not post.wait_for_websocket):
+            raise BadRequestError('"joined" needs "wait-for-websocket", and can\'t be "interactive"')
         spec, request = self.prepare(project, name, post)
 
         async def run(client: Client) -> Mapping[str, Any]:
@@ -126,6 +131,7 @@ class ExecService:
             resources={"instances": [url_of("instances", name, project=project)]},
             interactive=post.interactive,
             attached=post.wait_for_websocket,
+            joined=joined,
             run=run,
         )
 

@@ -27,7 +27,15 @@ _PATH = "/1.0/instances/{name}/console"
 def routes() -> list[RouteSpec]:
     """Return the routes of this module."""
     return [
-        RouteSpec("POST", _PATH, post_console, forward="instance", project_scoped=True, grows=False, upgrades=2),
+        RouteSpec(
+            "POST",
+            _PATH,
+            post_console,
+            forward="instance",
+            project_scoped=True,
+            grows=False,
+            upgrades=lambda _request: 2,
+        ),
         RouteSpec("GET", _PATH, get_console, forward="instance", project_scoped=True),
         RouteSpec("DELETE", _PATH, delete_console, forward="instance", project_scoped=True),
     ]

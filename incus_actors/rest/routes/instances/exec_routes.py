@@ -9,7 +9,7 @@ from aiohttp import web
 
 from incus_actors.model.instances import InstanceExecPost
 from incus_actors.rest.context import caller, gateway
-from incus_actors.rest.http import RouteSpec, instance_of, read_json
+from incus_actors.rest.http import RouteSpec, flag, instance_of, read_json
 from incus_actors.rest.jobs import begin
 
 _SOCKETS = 4  #: stdin, stdout, stderr and control
@@ -25,13 +25,15 @@ def routes() -> list[RouteSpec]:
             forward="instance",
             project_scoped=True,
             grows=False,
-            upgrades=_SOCKETS,
+            upgrades=lambda request: 1 if flag(request, "joined") else _SOCKETS,
         ),
     ]
 
 
 async def post_exec(request: web.Request) -> web.StreamResponse:
-    """Prepare a command; it runs when the client has connected its websockets."""
+    """Prepare a command; it runs when the client has connected its websockets. `?joined=true` is ours: one websocket, and no input."""
     post = await read_json(request, InstanceExecPost)
     commands = gateway(request).services.instances.commands
-    return begin(request, commands.request(*instance_of(request), post, caller(request)))
+    return begin(
+        request, commands.request(*instance_of(request), post, caller(request), joined=flag(request, "joined"))
+    )

@@ -97,8 +97,7 @@ def upper_actors(
 ) -> list[ChildSpec]:
     """Return every actor that may restart without the daemon: each is a permanent child of the root. They stop in the
     opposite order. `of_services`: the kinds of plans whose steps are services'."""
-    kept = KeptReader(shared.database)
-    shared.consensus.subscribe_applied(lambda _index, _topics: kept.forget())
+    kept = shared.kept
     others = Routing(database=lambda: kept, member_id=shared.member_id).others
     relay = EventRelay(shared.events, shared.operations, system=shared.actors, members=others)
     shared.operations.elsewhere = relay.operations_elsewhere

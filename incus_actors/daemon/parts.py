@@ -97,7 +97,7 @@ def build_parts(
     host = build_host(shared)
     config = ServerConfigService(
         consensus=shared.consensus,
-        database=shared.database,
+        database=shared.kept,
         identity=shared.identity,
         lifecycle=shared.events.lifecycle,
     )

@@ -137,6 +137,7 @@ def build_cluster(shared: Shared, hooks: DaemonHooks, config: ServerConfigServic
             identity=shared.identity,
             consensus=shared.consensus,
             database=shared.database,
+            kept=shared.kept,
             hooks=hooks,
             heartbeats=shared.heartbeats,
             actors=shared.actors,
@@ -160,7 +161,7 @@ def build_cluster(shared: Shared, hooks: DaemonHooks, config: ServerConfigServic
 def _server(shared: Shared, cluster: ClusterUseCases, config: ServerConfigService) -> ServerInfoService:
     return ServerInfoService(
         config=config,
-        database=shared.database,
+        database=shared.kept,
         identity=shared.identity,
         certificate=cluster.bootstrap.certificate,
         instance_driver=lambda: shared.drivers.instances.info,

@@ -32,6 +32,7 @@ from incus_actors.security.tls import client_context
 from incus_actors.services.cluster.members import why_offline
 from incus_actors.settings import Settings
 from incus_actors.state.database import Database
+from incus_actors.state.kept_reader import KeptReader
 from incus_actors.state.queries.config import global_config
 from incus_actors.transport.lanes import Lanes
 
@@ -46,6 +47,7 @@ class Shared(Struct):
     settings: Settings
     lanes: Lanes
     consensus: ConsensusRuntime
+    kept: KeptReader  #: the database, for what is asked again and again on the main loop
     identity: Identity
     actors: ActorSystem
     drivers: Drivers
@@ -78,6 +80,8 @@ def build_shared(settings: Settings) -> Shared:
     limits = Limits(min_free_kib=settings.min_free_mib << 10)
     consensus = ConsensusRuntime(settings.database_directory, lanes.lane_factory, limits=limits)
     database = consensus.database
+    kept = KeptReader(database)
+    consensus.subscribe_applied(lambda _index, _topics: kept.forget())  # before all who read it when they are told
     identity = Identity(database=lambda: database, member_id=lambda: consensus.member_id, hostname=socket.gethostname())
     events = EventHub(location=lambda: identity.location)
     routing = Routing(database=lambda: database, member_id=lambda: identity.member_id)
@@ -92,6 +96,7 @@ def build_shared(settings: Settings) -> Shared:
         settings=settings,
         lanes=lanes,
         consensus=consensus,
+        kept=kept,
         identity=identity,
         actors=actors,
         drivers=choose_drivers(

@@ -229,5 +229,5 @@ def rfc3339(wall_ns: int) -> str:
 def parse_rfc3339_ns(text: str) -> int:
     """Return the Unix time in nanoseconds of what `rfc3339` wrote. Raises ValueError."""
     main, _, decimals = text.removesuffix("Z").partition(".")
-    moment = datetime.datetime.strptime(main, "%Y-%m-%dT%H:%M:%S").replace(tzinfo=datetime.UTC)
+    moment = datetime.datetime.fromisoformat(f"{main}Z")  # not strptime, which takes 7 ms to import
     return int(moment.timestamp()) * 1_000_000_000 + int(decimals.ljust(9, "0")[:9] or "0")

@@ -14,6 +14,7 @@ from msgspec import Struct
 
 from incus_actors.domain.members import MemberState
 
+SCRIPTLET_KEY: Final = "instances.placement.scriptlet"
 #: An instance that has no row after so long has failed, or waits for an image: it counts no more.
 RESERVED_S: Final = 60.0
 RESERVATIONS_MAX: Final = 4096

@@ -23,7 +23,6 @@ from incus_actors.errors import ApiError
 
 log = logging.getLogger(__name__)
 
-KEY: Final = "instances.placement.scriptlet"
 CHECK_S: Final = 10.0
 PLACE_S: Final = 20.0  #: with the answers of other members; it may use five seconds of a processor
 QUESTIONS_MAX: Final = 10_000

@@ -7,11 +7,10 @@ be taken for trust, which gateway/access.py decides per request by fingerprint.
 
 from __future__ import annotations
 
-import calendar
 import hashlib
 import ssl
-import time
 from collections.abc import Callable
+from datetime import datetime
 from pathlib import Path
 from typing import Any, TypeVar
 
@@ -189,9 +188,9 @@ class BioTLSObject:
 
 
 def _not_after(certificate: crypto.X509) -> float:
-    text = certificate.get_notAfter()
+    text = certificate.get_notAfter() or b""
     try:
-        return calendar.timegm(time.strptime((text or b"").decode(), "%Y%m%d%H%M%SZ"))
+        return datetime.fromisoformat(f"{text[:8].decode()}T{text[8:].decode()}").timestamp()  # 20361224120000Z
     except ValueError:
         return float("inf")
 

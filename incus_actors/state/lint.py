@@ -19,10 +19,10 @@ from incus_actors.model.transaction import Transaction
 from incus_actors.state.determinism import KNOWN, TIME_FUNCTIONS, TOO_NEW, ZONES
 
 _TOKEN = re.compile(
-    r"""(?P<skip>\s+|--[^\n]*|/\*.*?(?:\*/|\Z))
+    r"""\s*+(?:(?P<skip>\Z|--[^\n]*|/\*.*?(?:\*/|\Z))
     |(?P<text>'(?:[^']|'')*')|(?P<name>"(?:[^"]|"")*"|`(?:[^`]|``)*`|\[[^\]]*\])
     |(?P<word>[A-Za-z_][A-Za-z_0-9$]*)|(?P<number>\d[\w.]*)|(?P<open>\()|(?P<close>\))
-    |(?P<other>[?:@$]\w+|.)""",
+    |(?P<other>[?:@$]\w+|.))""",
     re.VERBOSE | re.DOTALL,
 )
 _UNORDERED_AGGREGATES = frozenset({"GROUP_CONCAT", "STRING_AGG", "JSON_GROUP_ARRAY", "JSON_GROUP_OBJECT"})
@@ -56,14 +56,14 @@ _Item: TypeAlias = "str | _Scope"
 def check_transaction(transaction: Transaction) -> None:
     """Raise LintError if a statement or guard may not be replicated."""
     for statement in transaction.statements:
-        problem = _problem(statement.sql)
+        verb, problem = _judged(statement.sql)
         if problem:
             raise LintError(f"Statement refused: {problem}: {_short(statement.sql)}")
-        if _verb(statement.sql) in _DDL and not transaction.schema:
+        if verb in _DDL and not transaction.schema:
             raise LintError(f"Statement refused: only a schema transaction may do this: {_short(statement.sql)}")
     for guard in transaction.guards:
-        problem = _problem(guard.sql)
-        if not problem and _verb(guard.sql) not in {"SELECT", "VALUES"}:
+        verb, problem = _judged(guard.sql)
+        if not problem and verb not in {"SELECT", "VALUES"}:
             problem = "a guard only reads"
         if problem:
             raise LintError(f"Guard refused: {problem}: {_short(guard.sql)}")
@@ -71,7 +71,7 @@ def check_transaction(transaction: Transaction) -> None:
 
 def only_deletes(transaction: Transaction) -> bool:
     """Whether all that this transaction does to rows is to remove them."""
-    verbs = {_verb(statement.sql) for statement in transaction.statements}
+    verbs = {_judged(statement.sql)[0] for statement in transaction.statements}
     return "DELETE" in verbs and verbs <= {"DELETE", "SELECT"}
 
 
@@ -84,7 +84,7 @@ def _scopes(sql: str) -> list[_Scope]:
     found = [_Scope()]
     stack = [found[0]]
     for match in _TOKEN.finditer(sql):
-        kind, text, items = match.lastgroup, match.group(), stack[-1].items
+        kind, text, items = match.lastgroup, match.group().lstrip(), stack[-1].items
         if kind == "open":
             inner = _Scope(items[-1] if items else "")
             items.append(inner)
@@ -110,11 +110,6 @@ def _called(item: _Item) -> str:
     return item.lstrip('"') if isinstance(item, str) else ""
 
 
-@lru_cache(maxsize=1024)
-def _verb(sql: str) -> str:
-    return _verb_of(_scopes(sql)[0].items)
-
-
 def _verb_of(items: list[_Item]) -> str:
     if not items or items[0] not in _VERBS | {"WITH"}:
         return ""  # EXPLAIN, PRAGMA, BEGIN ...
@@ -122,14 +117,14 @@ def _verb_of(items: list[_Item]) -> str:
 
 
 @lru_cache(maxsize=1024)
-def _problem(sql: str) -> str:
-    """Return what is wrong with one statement, or nothing."""
+def _judged(sql: str) -> tuple[str, str]:
+    """Return the verb of one statement, and what is wrong with it, or nothing."""
     scopes = _scopes(sql)
     top = scopes[0].items
     if top and top[-1] == ";":
         top.pop()
     problem = _trigger_problem(top) if top[:2] == ["CREATE", "TRIGGER"] else _statement_problem(top)
-    return problem or next(filter(None, (_scope_problem(scope) for scope in scopes[1:])), "")
+    return _verb_of(top), problem or next(filter(None, map(_scope_problem, scopes[1:])), "")
 
 
 def _trigger_problem(items: list[_Item]) -> str:

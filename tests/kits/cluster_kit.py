@@ -254,6 +254,7 @@ class Server:
                 identity=self.identity,
                 consensus=self.consensus,
                 database=self.consensus.database,
+                kept=self.consensus.database,
                 hooks=self,
                 heartbeats=self.heartbeats,
                 actors=self.actors,

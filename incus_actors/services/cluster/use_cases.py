@@ -89,6 +89,7 @@ class Dependencies(Struct, frozen=True, kw_only=True):
     identity: Identity
     consensus: Consensus
     database: Reader
+    kept: Reader  #: the same, but it asks only once between two changes
     hooks: Hooks
     heartbeats: HeartbeatTable
     actors: ActorSystem
@@ -160,7 +161,7 @@ def _members(on: Dependencies) -> MembersService:
     return MembersService(
         identity=on.identity,
         consensus=on.consensus,
-        database=on.database,
+        database=on.kept,
         heartbeats=on.heartbeats,
         actors=on.actors,
         version=(on.facts.schema, on.facts.api_extensions),

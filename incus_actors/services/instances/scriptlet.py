@@ -12,6 +12,7 @@ from typing import Any, Final, Protocol
 
 from incus_actors.actors.host import Host
 from incus_actors.domain import instances as rules
+from incus_actors.domain.placement import SCRIPTLET_KEY
 from incus_actors.drivers import scriptlets
 from incus_actors.drivers.limits import parse_size_bytes
 from incus_actors.errors import ApiError, BadRequestError, MemberError, NotFoundError
@@ -67,7 +68,7 @@ class PlacementScriptlet:
 
         Raises MemberError with what the scriptlet says.
         """
-        source = config.global_config(self._host.database()).get(scriptlets.KEY, "")
+        source = config.global_config(self._host.database()).get(SCRIPTLET_KEY, "")
         if not source:
             return None
         chosen: list[str] = []

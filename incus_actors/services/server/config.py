@@ -14,6 +14,7 @@ from typing import Final, Protocol
 from incus_actors import lazy
 from incus_actors.consensus.api import Consensus
 from incus_actors.consensus.commit import Expect, commit, until_unchanged
+from incus_actors.domain.placement import SCRIPTLET_KEY
 from incus_actors.errors import ApiError, BadRequestError, MemberError, NotImplementedHereError, OutcomeUnknownError
 from incus_actors.identity import Identity
 from incus_actors.model import config_keys
@@ -191,7 +192,7 @@ class ServerConfigService:
         for key in _WITHOUT_EFFECT:
             if given.get(key, "") not in ("", _AS_IT_IS.get(key)):
                 raise NotImplementedHereError(f'Failed validation of "{key}": {_WITHOUT_EFFECT[key]}')
-        await self._check_scriptlet(given.get(scriptlets.KEY, ""))
+        await self._check_scriptlet(given.get(SCRIPTLET_KEY, ""))
         given = await trust_password.stored(given, queries.global_config(self._database).get(trust_password.KEY, ""))
 
         async def attempt() -> frozenset[str]:
@@ -225,11 +226,11 @@ class ServerConfigService:
 
     async def _check_scriptlet(self, source: str) -> None:
         """Raise BadRequestError for a placement scriptlet that can't be loaded."""
-        if source and source != queries.global_config(self._database).get(scriptlets.KEY):
+        if source and source != queries.global_config(self._database).get(SCRIPTLET_KEY):
             try:
                 await scriptlets.check(source)
             except scriptlets.ScriptletError as error:
-                raise BadRequestError(f"cannot set '{scriptlets.KEY}' to '{source}': {error}") from None
+                raise BadRequestError(f"cannot set '{SCRIPTLET_KEY}' to '{source}': {error}") from None
 
     async def _move(self, transaction: Transaction, address: str) -> None:
         """Propose a change that takes this member to another cluster address."""

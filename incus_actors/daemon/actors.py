@@ -162,7 +162,8 @@ def _protected(shared: Shared, host: Host, warnings: WarningService, volumes: Me
     holder = CopyHolder(host, losers, volumes.departure)
     copies = CopiesByPool(host, SharedPools(host, shared.actors), sender, holder)
     host.leases = keeper = LeaseKeeper(host, shared.actors, shared.drivers.lease_groups, copies)
-    host.exposed_s, host.stuck_copies = sender.exposed_s, sender.stuck
+    host.exposed_s = lambda: sender.standings().exposed_s()
+    host.stuck_copies = lambda: sender.standings().stuck()
     keeper.clocks = lambda: differing(shared.heartbeats.clock_rates(), shared.consensus.status().leader)
 
     keeper.reconnect = lambda: shared.lanes.reconnect(lambda hosts: in_thread(lambda: forget_unresolved(hosts)))
@@ -185,7 +186,8 @@ def _heartbeat(
         mine = instance_counts(kept).get(member_id, 0)
         types = shared.drivers.instances.types
         hooks = tuple((hook.name, hook.kind, hook.deadline_ms, hook.refuses) for hook in shared.hooks.own())
-        copies = sender.exposed(), sender.stuck(), sender.confirmed()
+        standings = sender.standings()
+        copies = standings.exposed(), standings.stuck(), standings.confirmed()
         return OwnFacts(member_id, status.applied, mine, mine, status.leader, status.disk_full, types, hooks, *copies)
 
     tick = gathered(lambda: shared.actors.ref(HEARTBEAT_PATH).tell(Tick()), SETTLE_S)

@@ -46,6 +46,7 @@ with lazy.imports():
     from incus_actors.services.images.images import ImageService
     from incus_actors.services.instances.backups.notes import InstanceNotes
     from incus_actors.services.instances.scriptlet import PlacementScriptlet
+    from incus_actors.services.networks.changes import NetworkChanges
     from incus_actors.services.projects.contents import ProjectContents
     from incus_actors.services.projects.projects import ProjectService
     from incus_actors.services.server.metrics import MetricsService
@@ -58,16 +59,10 @@ def build_services(
 ) -> Services:
     """Return what both front doors call."""
     consensus, database, identity = shared.consensus, shared.database, shared.identity
-    lifecycle, online, plans = shared.events.lifecycle, cluster.members.online, Plans(host, shared.actors)
+    lifecycle, plans = shared.events.lifecycle, Plans(host, shared.actors)
     server = _server(shared, cluster, config)
     instances, images = _instances(shared, host, cluster, config)
-    notes, take_snapshot = lazy.built(InstanceNotes, host, instances.backups), host.on_started
-
-    def started(record: InstanceRecord) -> None:
-        take_snapshot(record)
-        notes.started(record)
-
-    host.on_started = started
+    _note_starts(host, instances)
     facts = lazy.built(MemberFacts, shared.forwarder, shared.routing, cluster.members, server)
     instances.placer.scriptlet = lazy.built(PlacementScriptlet, host, cluster.members, facts)
     networks, network_changes, network_acls, network_forwards, network_leases = network_use_cases.build(
@@ -76,33 +71,15 @@ def build_services(
         identity=identity,
         actors=shared.actors,
         plans=plans,
-        online=online,
+        online=cluster.members.online,
         rng=random.SystemRandom(),
         lifecycle=lifecycle,
     )
-    storage = lazy.built(
-        StoragePoolService,
-        consensus=consensus,
-        database=database,
-        identity=identity,
-        keeper=keeper,
-        plans=plans,
-        online=online,
-        lifecycle=lifecycle,
-    )
-    followers = lazy.built(ProfileFollowers, database, shared.actors, online)
+    storage = lazy.built(_storage, shared, cluster, keeper, plans)
     return Services(
         config=config,
-        profiles=lazy.built(
-            ProfileService, consensus=consensus, database=database, followers=followers, lifecycle=lifecycle
-        ),
-        projects=lazy.built(
-            ProjectService,
-            consensus=consensus,
-            database=database,
-            lifecycle=lifecycle,
-            contents=lazy.built(ProjectContents, host, network_changes),
-        ),
+        profiles=lazy.built(_profiles, shared, cluster),
+        projects=lazy.built(_projects, shared, host, network_changes),
         storage=storage,
         trust=lazy.built(_trust, shared, cluster, config, server),
         warnings=WarningService(consensus=consensus, database=database, lifecycle=lifecycle),
@@ -114,9 +91,7 @@ def build_services(
         network_leases=network_leases,
         cluster=cluster,
         members=cluster.members,
-        sql=lazy.built(
-            SqlService, consensus=consensus, database=database, path=lambda: database.path, identity=identity
-        ),
+        sql=lazy.built(_sql, shared),
         metrics=lazy.built(_metrics, shared, host),
         instances=instances,
         images=images,
@@ -170,6 +145,43 @@ def _server(shared: Shared, cluster: ClusterUseCases, config: ServerConfigServic
     )
 
 
+def _storage(shared: Shared, cluster: ClusterUseCases, keeper: PoolKeeper, plans: Plans) -> StoragePoolService:
+    return StoragePoolService(
+        consensus=shared.consensus,
+        database=shared.database,
+        identity=shared.identity,
+        keeper=keeper,
+        plans=plans,
+        online=cluster.members.online,
+        lifecycle=shared.events.lifecycle,
+    )
+
+
+def _profiles(shared: Shared, cluster: ClusterUseCases) -> ProfileService:
+    return ProfileService(
+        consensus=shared.consensus,
+        database=shared.database,
+        followers=lazy.built(ProfileFollowers, shared.database, shared.actors, cluster.members.online),
+        lifecycle=shared.events.lifecycle,
+    )
+
+
+def _projects(shared: Shared, host: Host, networks: NetworkChanges) -> ProjectService:
+    return ProjectService(
+        consensus=shared.consensus,
+        database=shared.database,
+        lifecycle=shared.events.lifecycle,
+        contents=lazy.built(ProjectContents, host, networks),
+    )
+
+
+def _sql(shared: Shared) -> SqlService:
+    database = shared.database
+    return SqlService(
+        consensus=shared.consensus, database=database, path=lambda: database.path, identity=shared.identity
+    )
+
+
 def _trust(
     shared: Shared, cluster: ClusterUseCases, config: ServerConfigService, server: ServerInfoService
 ) -> TrustService:
@@ -215,6 +227,16 @@ def _instances(
         rng=random.SystemRandom(),
         algorithm=lambda: config.value("backups.compression_algorithm"),
     )
+
+
+def _note_starts(host: Host, instances: InstanceUseCases) -> None:
+    notes, take_snapshot = lazy.built(InstanceNotes, host, instances.backups), host.on_started
+
+    def started(record: InstanceRecord) -> None:
+        take_snapshot(record)
+        notes.started(record)
+
+    host.on_started = started
 
 
 def _volumes(

@@ -78,7 +78,8 @@ class Handover:
         """Return when a member has a copy: the leader places one where an instance is to move. Raises MemberError if none comes."""
         fine_s, wanted = time.monotonic(), [record.id, member]
         while True:
-            age_ms, problem = next((row[2:] for row in self._sender.report() if row[:2] == wanted), (-1, UNPLACED))
+            rows = self._sender.standings().report()
+            age_ms, problem = next((row[2:] for row in rows if row[:2] == wanted), (-1, UNPLACED))
             if age_ms != -1 and member in leases.followers(self._host.database(), record.id):
                 return
             if not problem and age_ms == -1:  # it is on its way; the sender has a problem when that stands still

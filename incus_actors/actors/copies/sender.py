@@ -16,6 +16,7 @@ from typing import Any, Final
 
 from incus_actors.actors.copies.kept import LITTLE_BYTES, Kept, Sending, kept_snapshots, still_instance
 from incus_actors.actors.copies.messages import PATH, Follow, Have, Wanted
+from incus_actors.actors.copies.standings import Standings
 from incus_actors.actors.host import Host
 from incus_actors.actors.instances.copies import attached_volumes, tied
 from incus_actors.actors.instances.disks import spec_of
@@ -45,7 +46,6 @@ STILL_S: Final = 30.0  #: a member that takes nothing for so long has failed
 HEAVY_BYTES: Final = 64 << 20  #: who has sent more goes alone the next time, so that nobody waits for it
 HEAVY_MOST: Final = 2  #: of these at a time, for each member
 SILENT_MS: Final = 120_000  #: who has said nothing for so long is none of them
-TAKEN: Final = "it has another volume with the name of one that is attached"
 GONE_MS: Final = 2000  #: until a member that can't be reached is tried again
 
 
@@ -82,41 +82,9 @@ class CopySender:
         """Return the volume of each instance that has copies."""
         return {instance_id: kept.volume for instance_id, kept in self._kept.items()}
 
-    def report(self) -> list[list[object]]:
-        """Return (instance, member, age in ms or -1, what keeps it from following) of every copy of ours."""
-        now, found = self._now(), list[list[object]]()
-        for instance_id, kept in self._kept.items():
-            ages = kept.chain.ages(now)
-            for member, follower in kept.chain.followers.items():
-                problem = "" if kept.comes(member) else follower.problem or kept.problem
-                found.append([instance_id, member, ages.get(member, -1), problem])
-            found += [[instance_id, member, -1, TAKEN] for member in sorted(kept.taken)]
-        return found
-
-    def exposed(self) -> tuple[tuple[int, int, int], ...]:
-        """Return (instance, member, ms) for every copy of ours that is whole: others are to know it when this member is dead."""
-        now = self._now()
-        ages = {instance_id: kept.chain.ages(now) for instance_id, kept in self._kept.items()}
-        return tuple((one, member, age_ms) for one, found in ages.items() for member, age_ms in found.items())
-
-    def confirmed(self) -> tuple[tuple[int, int, str], ...]:
-        """Return (instance, member, the newest generation that it has said to have on its disk) for every copy of ours."""
-        followers = ((one, *its) for one, kept in self._kept.items() for its in kept.chain.followers.items())
-        return tuple((one, member, follower.newest) for one, member, follower in followers if follower.newest)
-
-    def stuck(self) -> tuple[tuple[int, int], ...]:
-        """Return (instance, member) for every copy of ours that the leader had better place elsewhere."""
-        return tuple(
-            (one, member)
-            for one, kept in self._kept.items()
-            for member in kept.chain.stuck(raw_ms())
-            if not kept.comes(member)
-        )
-
-    def exposed_s(self) -> dict[int, float]:
-        """Return for each instance with a copy what would be lost now, in seconds."""
-        ages = {i: kept.chain.ages(self._now()) for i, kept in self._kept.items()}
-        return {instance_id: min(found.values()) / 1000 for instance_id, found in ages.items() if found}
+    def standings(self) -> Standings:
+        """Return how every copy of ours stands now."""
+        return Standings(self._kept, self._now(), raw_ms())
 
     def applied(self) -> None:
         """Rows have changed."""

@@ -11,13 +11,12 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import logging
-import os
 import signal
 from collections.abc import Sequence
 from pathlib import Path
 
 from incus_actors import lazy
-from incus_actors.drivers import cgroups, idmap
+from incus_actors.drivers import cgroups
 from incus_actors.drivers.base import (
     STOP_TIMEOUT_DEFAULT_S,
     STOPPED,
@@ -85,17 +84,9 @@ class LxcDriver:
 
     def availability(self) -> Availability:
         """Return whether containers can run here; starts one helper for some 10 ms, the first time."""
-        if os.geteuid() != 0:
-            return Availability(False, "system containers need root")
-        if self._extension is None:
-            return Availability(False, "the Python binding of liblxc is not installed (pip install incus-actors[lxc])")
-        if not self._host.layout.roots():
-            return Availability(False, "no control groups are mounted under /sys/fs/cgroup")
-        if not Path("/proc/self/ns/user").exists():
-            return Availability(False, "this kernel has no user namespaces")
         try:
-            idmap.default_idmap()
-            version = self.info.version or liblxc.version(self._extension)
+            extension = self._host.require_containers(self._extension)
+            version = self.info.version or liblxc.version(extension)
         except DriverError as error:
             return Availability(False, str(error))
         features = {"cgroup2": self._host.layout.v2 is not None, "pidfd": True, "seccomp_notify": False}

@@ -56,6 +56,19 @@ class LxcHost:
         self.owners = RootfsOwners()
         self.starts: list[Path] = []  #: the directories of the instances that start just now
 
+    def require_containers(self, extension: Path | None) -> Path:
+        """Return `extension`, the directory of liblxc's binding, if containers can run here. Raises DriverError with what is missing."""
+        if os.geteuid() != 0:
+            raise DriverError("system containers need root")
+        if extension is None:
+            raise DriverError("the Python binding of liblxc is not installed (pip install incus-actors[lxc])")
+        if not self.layout.roots():
+            raise DriverError("no control groups are mounted under /sys/fs/cgroup")
+        if not Path("/proc/self/ns/user").exists():
+            raise DriverError("this kernel has no user namespaces")
+        idmap.default_idmap()
+        return extension
+
     def group(self, spec: InstanceSpec) -> str:
         """Return the control group of an instance's processes: within that of its lease, if it is under one."""
         outer = lease_group(self.parent, spec.disk_name)

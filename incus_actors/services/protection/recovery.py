@@ -157,11 +157,13 @@ class RecoveryService:
 
     def _lost_s(self, record: InstanceRecord, member: int, generation: str) -> float | None:
         """Return what its member has last said of this copy: how old it was. A beat comes once a second. None: nobody knows."""
-        if is_forgotten(self._heartbeats.confirmed(record.node_id).get((record.id, member), ""), generation):
+        beat, copy = self._heartbeats.last_beat(record.node_id), (record.id, member)
+        if beat is None:
             return None
-        beat = self._heartbeats.last_beat(record.node_id)
-        exposed = () if beat is None else beat.exposed
-        return next((ms / 1000 for one, holder, ms in exposed if (one, holder) == (record.id, member)), None)
+        confirmed = next((name for one, holder, name in beat.confirmed if (one, holder) == copy), "")
+        if is_forgotten(confirmed, generation):
+            return None
+        return next((ms / 1000 for one, holder, ms in beat.exposed if (one, holder) == copy), None)
 
     # --- doing it -------------------------------------------------------------------------------------------
 

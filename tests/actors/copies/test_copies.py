@@ -110,7 +110,7 @@ async def test_a_copy_follows_begins_elsewhere_and_is_followed_by_the_old_one(tm
         await until(lambda: follows(second))
         sent = owner.storage.generations.sent
         assert [before for _, before in sent] == ["", sent[0][0]], "nothing travels while nothing changes"
-        await until(lambda: protections[first].sender.confirmed() == ((1, second, sent[1][0]),))
+        await until(lambda: protections[first].sender.standings().confirmed() == ((1, second, sent[1][0]),))
 
         target = leader.server.identity.location
         seldom = {"user.actors.ha": "copy", "user.actors.ha.targets": f"{target}, @none", "user.actors.ha.aim": "1h"}

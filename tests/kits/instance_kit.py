@@ -5,10 +5,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
-import gzip
-import io
 import random
-import tarfile
 from collections.abc import AsyncIterator, Callable
 from contextlib import asynccontextmanager
 from pathlib import Path
@@ -19,6 +16,7 @@ import aiohttp
 import msgspec
 from aiohttp import web
 from cluster_kit import Server, servers, until
+from images_kit import split, unified
 from memory_kit import MemoryDriver, QueueWire
 from state_kit import miscounted
 
@@ -71,8 +69,6 @@ from incus_actors.services.progress import Unwatched
 from incus_actors.services.storage import use_cases as volume_use_cases
 from incus_actors.services.storage.streams import StreamRequest
 from incus_actors.tasks import spawn
-
-METADATA = b"architecture: x86_64\ncreation_date: 1795221957\nproperties:\n  description: Tiny\n  os: Tiny\n"
 
 
 class KnownMembers:
@@ -412,36 +408,6 @@ async def chunks(data: bytes, size: int = 1000) -> AsyncIterator[bytes]:
     """A body in pieces."""
     for start in range(0, len(data), size):
         yield data[start : start + size]
-
-
-def unified(content: bytes = b"x", metadata: bytes = METADATA) -> bytes:
-    """The bytes of a small unified image: the same every time."""
-    buffer = io.BytesIO()
-    with tarfile.open(fileobj=buffer, mode="w") as archive:
-        _add(archive, "metadata.yaml", metadata)
-        for directory in ("rootfs", "rootfs/etc"):
-            info = tarfile.TarInfo(directory)
-            info.type, info.mode = tarfile.DIRTYPE, 0o755
-            archive.addfile(info)
-        _add(archive, "rootfs/etc/content", content)
-    return gzip.compress(buffer.getvalue(), mtime=0)
-
-
-def split(content: bytes = b"x", metadata: bytes = METADATA) -> tuple[bytes, bytes]:
-    """The bytes of the same image in two parts: metadata, root file system."""
-    parts = []
-    for name, data in (("metadata.yaml", metadata), ("./content", content)):
-        buffer = io.BytesIO()
-        with tarfile.open(fileobj=buffer, mode="w") as archive:
-            _add(archive, name, data)
-        parts.append(gzip.compress(buffer.getvalue(), mtime=0))
-    return parts[0], parts[1]
-
-
-def _add(archive: tarfile.TarFile, name: str, content: bytes) -> None:
-    info = tarfile.TarInfo(name)
-    info.size, info.mode = len(content), 0o644
-    archive.addfile(info, io.BytesIO(content))
 
 
 @asynccontextmanager

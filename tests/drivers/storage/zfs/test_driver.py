@@ -6,78 +6,33 @@ import asyncio
 import contextlib
 import os
 import subprocess
-import time
-from collections.abc import AsyncIterator, Iterator
+from collections.abc import Iterator
 from functools import partial
-from pathlib import Path
 from typing import Any
 
 import pytest
-from drivers_kit import mounts_naming, stream
+from drivers_kit import mounts_naming
 from zfs_kit import answering
 
 from incus_actors.drivers import commands
 from incus_actors.drivers.base import DriverError
-from incus_actors.drivers.images.base import ImageFiles
-from incus_actors.drivers.images.files import ImageFileStore
 from incus_actors.drivers.storage import loop
 from incus_actors.drivers.storage.base import ROUND
 from incus_actors.drivers.storage.generations import Subject, part_of
 from incus_actors.drivers.storage.specs import PoolSpec, VolumeSpec
 from incus_actors.drivers.storage.zfs import pools, tools
-from incus_actors.drivers.storage.zfs.driver import ZfsStorage
 from incus_actors.errors import BadRequestError, MemberError
 from incus_actors.tasks import spawn
 
+from .datasets_kit import capture, custom, datasets, run, send, spec
+
 pytestmark = [pytest.mark.real, pytest.mark.may_skip]
-
-
-def run(*argv: object) -> str:
-    return subprocess.run([str(a) for a in argv], check=True, capture_output=True, text=True).stdout
 
 
 @pytest.fixture(scope="module", autouse=True)
 def zfs(tmp_path_factory: pytest.TempPathFactory) -> Iterator[None]:
     with answering(tmp_path_factory.mktemp("zfs-fuse")):
         yield
-
-
-@pytest.fixture
-async def driver(tmp_path: Path) -> AsyncIterator[ZfsStorage]:
-    found = ZfsStorage(tmp_path)
-    assert found.availability().available, found.availability().reason
-    name = f"t{os.getpid()}-{time.monotonic_ns() % 1_000_000}"
-    found.test_name = name  # type: ignore[attr-defined]
-    yield found
-    for pool in run("zpool", "list", "-H", "-o", "name").split():
-        if pool.startswith(name):
-            subprocess.run(["zpool", "destroy", "-f", pool], check=False)
-    assert mounts_naming(str(tmp_path)) == []
-
-
-def spec(driver: ZfsStorage, **config: str) -> PoolSpec:
-    given = {key.replace("_", "."): value for key, value in config.items()}
-    return PoolSpec("p", "zfs", {"zfs.pool_name": driver.test_name, **given})  # type: ignore[attr-defined]
-
-
-@pytest.fixture
-async def pool(driver: ZfsStorage) -> PoolSpec:
-    return PoolSpec("p", "zfs", await driver.create_pool(spec(driver, size="200MiB")))
-
-
-@pytest.fixture
-async def image(tmp_path: Path, tarball: Path) -> ImageFiles:
-    return (await ImageFileStore(tmp_path / "images").add(stream(tarball.read_bytes()))).files
-
-
-def custom(pool: PoolSpec, name: str, **config: str) -> VolumeSpec:
-    return VolumeSpec(pool, name, kind="custom", config=config)
-
-
-def datasets(pool: PoolSpec) -> list[str]:
-    root = pool.config["zfs.pool_name"]
-    text = run("zfs", "list", "-H", "-r", "-t", "filesystem", "-o", "name", root)
-    return [line.removeprefix(f"{root}/") for line in text.splitlines() if line.count("/") > root.count("/") + 1]
 
 
 async def test_a_pool_in_a_file_comes_grows_and_goes(driver, pool, tmp_path):
@@ -258,41 +213,6 @@ async def test_streams_carry_a_volume_with_its_snapshots(driver, pool, form):
     assert datasets(pool) == ["custom/default_v", "custom/default_w"]
     names = run("zfs", "list", "-H", "-t", "snapshot", "-o", "name")
     assert "sending" not in names
-
-
-@pytest.fixture
-async def second(driver: ZfsStorage, tmp_path: Path) -> tuple[ZfsStorage, PoolSpec]:
-    """Another member."""
-    (tmp_path / "b").mkdir()
-    other = ZfsStorage(tmp_path / "b")
-    assert other.availability().available
-    there = PoolSpec("p", "zfs", {"zfs.pool_name": f"{driver.test_name}b", "size": "100MiB"})  # type: ignore[attr-defined]
-    return other, PoolSpec("p", "zfs", await other.create_pool(there))
-
-
-async def send(source, origin, target, place, *parts: tuple[str, ...], most: int = 1 << 30) -> list[str]:
-    """Let generations come, each as (name, before) or (name, before, base); the stream breaks after `most` bytes."""
-
-    async def chunks_of(name: str, before: str, base: str = ""):
-        left = most
-        async with contextlib.aclosing(source.generations.difference(origin, name, before, 0, base)) as chunks:
-            async for chunk in chunks:
-                if (left := left - len(chunk)) < 0:
-                    raise DriverError("The stream broke")
-                yield chunk
-
-    async def items():
-        for part in parts:
-            async with contextlib.aclosing(chunks_of(*part)) as chunks:
-                yield part[0], chunks
-
-    return list((await target.generations.take_in(place, items())).values())
-
-
-async def capture(storage, volume, *given, **more) -> tuple[set[str], set[str]]:
-    found = await storage.generations.capture(volume.pool, [Subject(volume, *given, **more)])
-    assert found.failed == {}
-    return set(found.made), set(found.gone)
 
 
 async def test_attached_volumes_follow_with_their_snapshots(driver, pool, second):

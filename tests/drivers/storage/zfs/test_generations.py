@@ -1,4 +1,4 @@
-"""What ZFS says of snapshots, and what follows from it for generations; with real pools they are in test_zfs.py."""
+"""What ZFS says of snapshots, and what follows from it for generations; with real pools they are in test_driver.py."""
 
 from __future__ import annotations
 

@@ -9,7 +9,8 @@ import tarfile
 
 import aiohttp
 import pytest
-from instance_kit import METADATA, chunks, machines, served, unified
+from images_kit import METADATA
+from instance_kit import chunks, machines, served, unified
 
 pytestmark = pytest.mark.skipif(os.geteuid() != 0, reason="the kit makes a storage pool: run as root")
 

@@ -1,0 +1,281 @@
+"""A real dnsmasq on a real bridge: leases, names, and who may have which address."""
+
+from __future__ import annotations
+
+import asyncio
+import json
+import re
+import shutil
+import signal
+import socket
+import subprocess
+import sys
+from pathlib import Path
+
+import pytest
+from netns_kit import inside, ip, needs_network, station
+
+from incus_actors.drivers.base import DriverError
+from incus_actors.drivers.lxc.nics import nic_rules
+from incus_actors.drivers.networks import nft
+from incus_actors.drivers.networks.dnsmasq import Dnsmasq, read_leases
+
+from .bridge_kit import link, spec
+
+pytestmark = [pytest.mark.real, needs_network]
+HOSTS = {"default_c1.eth0": "10:66:6a:00:00:05,10.99.1.77,c1", "default_c2.eth0": "10:66:6a:00:00:06,10.99.1.78,c2"}
+
+
+def lease_of(name: str, *options: str) -> subprocess.CompletedProcess[str]:
+    """Ask for a lease as busybox in an instance does, without taking it."""
+    busybox = shutil.which("busybox")
+    return inside(name, busybox, "udhcpc", "-i", "eth0", "-n", "-q", "-t", "5", "-s", "/bin/true", *options)
+
+
+def lookup(name: str, server: str = "10.99.1.1") -> str:
+    return subprocess.run(
+        [shutil.which("busybox"), "nslookup", name, server], capture_output=True, text=True, timeout=60, check=False
+    ).stdout
+
+
+async def neighbour(address: str) -> str:
+    """Send to an address; return whose MAC address it has then, "" if nobody's."""
+    family = socket.AF_INET6 if ":" in address else socket.AF_INET
+    with socket.socket(family, socket.SOCK_DGRAM) as sender:
+        sender.connect((address, 9))
+        sender.send(b"x")
+        async with asyncio.timeout(30):
+            while True:
+                (found,) = json.loads(ip("-j", "neigh", "show", address)) or [{"state": []}]
+                if "lladdr" in found or found["state"] == ["FAILED"]:
+                    return found.get("lladdr", "")
+                await asyncio.sleep(0.01)
+
+
+#: An answer to ARP behind the tag of no VLAN: whoever gets it takes it like one without.
+TAGGED = """import socket
+station, here = bytes.fromhex("10666a000099"), socket.inet_aton("10.99.1.1")
+wire = socket.socket(socket.AF_PACKET, socket.SOCK_RAW)
+wire.bind(("eth0", 0))
+said = bytes.fromhex("0001080006040002") + station + socket.inet_aton("10.99.1.77") + bytes(6) + here
+wire.send(b"\\xff" * 6 + station + bytes.fromhex("810000000806") + said)
+"""
+
+
+async def test_nobody_has_an_address_that_dhcp_gave_to_another(driver, process):
+    """Root of a tenant's instance had what was sent to its neighbours on a shared bridge."""
+    assert await driver.serve(process, spec(hosts=HOSTS))
+    one, other = "fd42:99::1266:6aff:fe00:5", "fd42:99::1266:6aff:fe00:99"
+    with station("br0") as first, station("br0", "10:66:6a:00:00:99") as stranger:
+        done = lease_of(first)
+        assert "lease of 10.99.1.77 obtained" in done.stdout + done.stderr
+        nic = {"host_name": f"v{stranger}", "nictype": "bridged", "hwaddr": "10:66:6a:00:00:99"}
+        await nft.load(nic_rules({**nic, "shared": "10.99.1.1,fd42:99::1"}))
+        for address in ("10.99.1.77/24", "10.99.1.99/24", f"{one}/64", f"{other}/64"):
+            ip("-n", stranger, "addr", "replace", address, "dev", "eth0", *(["nodad"] if ":" in address else []))
+        inside(first, "sh", "-c", "echo 1 > /proc/sys/net/ipv6/conf/eth0/disable_ipv6")  # or it answers itself
+        ip("neigh", "flush", "all")  # dnsmasq tells the kernel whom it answers
+        assert await neighbour("10.99.1.77") == "10:66:6a:00:00:05"
+        Path("/proc/sys/net/ipv4/neigh/br0/locktime").write_text("0")  # what is said next counts at once
+        done = inside(stranger, sys.executable, "-c", TAGGED)
+        assert done.returncode == 0, done.stderr
+        assert await neighbour("10.99.1.99") == "10:66:6a:00:00:99"
+        assert await neighbour("10.99.1.77") == "10:66:6a:00:00:05"
+        assert await neighbour(other) == "10:66:6a:00:00:99"
+        Path("/proc/sys/net/ipv6/neigh/br0/retrans_time_ms").write_text("50")  # nobody will answer
+        assert await neighbour(one) == ""
+        await driver.ensure(spec(ipv4__dhcp__expiry="2h"))  # its rules are made anew, from the leases
+        ip("neigh", "flush", "all")
+        assert await neighbour("10.99.1.77") == "10:66:6a:00:00:05"
+
+
+async def test_nobody_has_an_address_that_somebody_trusted_has_by_himself(driver):
+    """An administrator's instance or machine with a fixed address, without DHCP, on a bridge with a tenant's."""
+    await driver.ensure(spec())
+    with station("br0") as first, station("br0", "10:66:6a:00:00:99") as stranger:
+        ip("-n", first, "addr", "replace", "10.99.1.50/24", "dev", "eth0")
+        assert await neighbour("10.99.1.50") == "10:66:6a:00:00:05"
+        nic = {"host_name": f"v{stranger}", "nictype": "bridged", "hwaddr": "10:66:6a:00:00:99"}
+        await nft.load(nic_rules({**nic, "shared": "10.99.1.1,fd42:99::1"}))
+        await driver.ensure(spec())  # as before each start of an instance
+        ip("-n", first, "addr", "flush", "dev", "eth0")  # it says nothing just now
+        for address in ("10.99.1.50/24", "10.99.1.99/24"):
+            ip("-n", stranger, "addr", "replace", address, "dev", "eth0")
+        ip("neigh", "flush", "all")
+        assert await neighbour("10.99.1.50") == "10:66:6a:00:00:05"
+        assert await neighbour("10.99.1.99") == "10:66:6a:00:00:99"
+    await driver.remove("br0")
+    assert not [one for one in await nft.tables() if "br0" in one]
+
+
+#: Each datagram is a connection to the kernel, whoever it says to be from.
+FLOWS = """import socket, sys
+first, count = map(int, sys.argv[1:])
+wire = socket.socket(socket.AF_INET, socket.SOCK_DGRAM)
+for port in range(first, first + count):
+    wire.sendto(b"", ("10.99.1.1", port))
+"""
+
+
+async def test_no_project_fills_the_kernels_table_of_connections(driver, monkeypatch):
+    """When it is full, no other member gets a new connection to this one."""
+    monkeypatch.setattr(nft, "connections_share", lambda: 256)
+    await driver.ensure(spec())
+
+    async def tracked(name: str, last: int, project: str, first_port: int, count: int) -> int:
+        nic = {"host_name": f"v{name}", "nictype": "bridged", "shared": "10.99.1.1", "project": project}
+        await nft.load(nic_rules(nic))
+        ip("-n", name, "addr", "flush", "dev", "eth0")
+        ip("-n", name, "addr", "replace", f"10.99.1.{last}/24", "dev", "eth0")
+        ip("-n", name, "neigh", "replace", "10.99.1.1", "lladdr", link("br0")["address"], "dev", "eth0")
+        assert inside(name, sys.executable, "-c", FLOWS, str(first_port), str(count)).returncode == 0
+        table = Path("/proc/thread-self/net/nf_conntrack").read_text()
+        return len(re.findall(rf"udp .* src=10.99.1.{last} dst=10.99.1.1 ", table))
+
+    with station("br0") as one, station("br0", "10:66:6a:00:00:99") as other:
+        assert 200 < await tracked(one, 5, "p1", 10000, 2000) <= 256
+        await driver.ensure(spec())
+        assert await tracked(one, 6, "p1", 20000, 2000) < 10, "with another address, and all rules made anew"
+        assert await tracked(other, 7, "p2", 10000, 4) == 4
+
+
+#: Asks for addresses as clients whose names begin like its MAC address, or are seen only when fragments are put together; then as itself.
+#: Prints for which of them (the id of the request) an offer came, until that for itself.
+CLIENTS = """import socket, struct
+own = bytes.fromhex("10666a000099")
+wire = socket.socket(socket.AF_PACKET, socket.SOCK_DGRAM, socket.htons(0x800))
+wire.bind(("eth0", 0x800))
+def send(number, offset, data):
+    head = struct.pack(">BBHHHBBH4s4s", 0x45, 0, 20 + len(data), number, offset, 64, 17, 0, bytes(4), b"\\xff" * 4)
+    total = sum(struct.unpack(">10H", head)) % 0xFFFF
+    wire.sendto(head[:10] + struct.pack(">H", 0xFFFF - total) + head[12:] + data, ("eth0", 0x800, 0, 0, b"\\xff" * 6))
+for number, (kind, station, cut) in enumerate([(1, own + b"x", 0), (6, own, 0), (1, b"\\x10other", 8), (1, own, 0)], 1):
+    asked = struct.pack(">BBBBIHH16s208s", 1, kind, len(station), 0, number, 0, 0x8000, b"", station) + b"c\\x82Sc5\\1\\1\\xff"
+    data = struct.pack(">4H", 68, 67, 8 + len(asked), 0) + asked
+    if cut:
+        send(number, 0x2000, data[:cut])
+    send(number, cut // 8, data[cut:])
+wire.settimeout(30)
+number = 0
+while number != 4:
+    packet = wire.recv(2000)
+    if packet[20:24] == struct.pack(">HH", 67, 68):
+        number = packet[35]
+        print(number)
+"""
+
+
+async def test_no_nic_is_several_clients_of_dhcp(driver, process):
+    """Root of one instance could take all addresses of a bridge that others share."""
+    assert await driver.serve(process, spec(hosts=HOSTS))
+    with station("br0", "10:66:6a:00:00:99") as stranger:
+        nic = {"host_name": f"v{stranger}", "nictype": "bridged", "hwaddr": "10:66:6a:00:00:99"}
+        await nft.load(nic_rules({**nic, "shared": "10.99.1.1"}))
+        done = inside(stranger, sys.executable, "-c", CLIENTS)
+        assert done.stdout.split() == ["4"], done.stderr
+
+
+async def test_the_address_of_a_nic_that_is_gone_is_free(driver, process):
+    """A tenant gave his nic one MAC address after the other, and each kept its lease for an hour."""
+    assert await driver.serve(process, spec(hosts={**HOSTS, "p_c3.eth0": "10:66:6a:00:00:99,c3"}))
+    with station("br0") as first, station("br0", "10:66:6a:00:00:99") as stranger:
+        for name in (first, stranger):
+            assert "obtained" in lease_of(name).stderr
+        for _ in range(2):  # it asks again before it is taken out
+            assert "obtained" in lease_of(stranger).stderr
+            await driver.serve(process, spec(hosts={**HOSTS, "p_c3.eth0": "10:66:6a:00:00:98,c3"}))
+            async with asyncio.timeout(30):
+                while [lease.hwaddr for lease in driver.leases("br0")] != ["10:66:6a:00:00:05"]:
+                    await asyncio.sleep(0.01)
+
+
+async def test_leases_and_names(driver, process):
+    assert await driver.serve(process, spec(hosts=HOSTS))
+    with station("br0") as first:
+        done = lease_of(first)
+        assert "lease of 10.99.1.77 obtained" in done.stdout + done.stderr
+    assert [(x.address, x.hwaddr, x.hostname) for x in driver.leases("br0")] == [
+        ("10.99.1.77", "10:66:6a:00:00:05", "c1")
+    ]
+    assert "10.99.1.77" in lookup("c1.incus")
+    assert "10.99.1.1" in lookup("_gateway.incus")
+    with station("br0", "10:66:6a:00:00:99") as stranger:
+        assert "obtained" in lease_of(stranger).stderr + lease_of(stranger).stdout
+        done = lease_of(stranger, "-x", "0x3d:ff0102030405")
+        assert "obtained" in done.stderr + done.stdout
+    assert len(driver.leases("br0")) == 2, "who says that he is many has one address"
+
+
+def test_what_is_known_of_leases(tmp_path):
+    """As dnsmasq 2.90 writes them, to clients with the three kinds of DUID."""
+    (tmp_path / "dnsmasq.leases").write_text(
+        "0 10:66:6a:00:00:05 10.9.0.5 c5 01:10:66:6a:00:00:05\n"
+        "duid 00:01:00:01:32:ba:dc:f6:26:41:b5:68:49:58\n"
+        "0 9 fd42::1 c9 00:01:00:01:00:00:00:01:10:66:6A:00:00:ff\n"
+        "0 8 fd42::2 * 00:03:00:01:10:66:6a:00:00:09\n"
+        "0 7 fd42::3 * 00:02:00:00:ab:11:31:32:33:34:35:36:37:38\n"
+    )
+    assert [(one.address, one.hwaddr, one.hostname, one.claimed_hwaddr) for one in read_leases(tmp_path)] == [
+        ("10.9.0.5", "10:66:6a:00:00:05", "c5", ""),
+        ("fd42::1", "", "c9", "10:66:6a:00:00:ff"),
+        ("fd42::2", "", "", "10:66:6a:00:00:09"),
+        ("fd42::3", "", "", ""),
+    ]
+
+
+async def test_hosts_follow_without_a_restart(driver, process):
+    await driver.serve(process, spec())
+    pid = process._identity.pid
+    await driver.serve(process, spec(hosts={"default_c1.eth0": "10:66:6a:00:00:05,10.99.1.42,c1"}))
+    assert process._identity.pid == pid
+    with station("br0") as one:
+        done = lease_of(one)
+        assert "lease of 10.99.1.42 obtained" in done.stdout + done.stderr
+    with pytest.raises(DriverError, match="Unsafe name"):
+        await driver.serve(process, spec(hosts={"../x": "y"}))
+
+
+async def test_the_next_daemon_takes_it_over(driver, process):
+    await driver.serve(process, spec())
+    pid = process._identity.pid
+    process.release()
+    again = Dnsmasq(driver.directory_of("br0"))
+    await driver.serve(again, spec())
+    assert again._identity.pid == pid
+    await driver.serve(again, spec(dns__domain="example"))
+    assert again._identity.pid != pid
+    signal.pidfd_send_signal(again._pidfd, signal.SIGKILL)
+    await again.ended()
+    assert not again.running
+    await driver.serve(again, spec(ipv4__address="none", ipv6__address="none"))
+    assert not again.running
+    again.release()
+
+
+async def test_who_finds_a_pid_file_finds_the_pid(driver, process, monkeypatch):
+    """dnsmasq makes the file before it writes it: who looked too early could never end the process."""
+    real, looks = Path.read_text, []
+
+    def slow(path, *args, **kwargs):
+        if path.name == "dnsmasq.pid" and len(looks) < 3:
+            looks.append(path)
+            return ""
+        return real(path, *args, **kwargs)
+
+    monkeypatch.setattr(Path, "read_text", slow)
+    await driver.serve(process, spec())
+    assert len(looks) == 3
+    assert process.pid > 0
+
+
+async def test_removal_ends_a_process_of_an_earlier_daemon(driver, process):
+    await driver.serve(process, spec())
+    await driver.remove("br0")
+    assert not process.running
+
+
+@pytest.mark.parametrize(("raw", "text"), [("foo=bar", "bad option"), ("dhcp-range=x", "bad dhcp-range")])
+async def test_what_dnsmasq_refuses_is_told(driver, process, raw, text):
+    with pytest.raises(DriverError, match=f"^The DNS and DHCP service exited prematurely: exit status 1 .*{text}"):
+        await driver.serve(process, spec(raw__dnsmasq=raw))
+    assert await driver.serve(process, spec())

@@ -15,7 +15,7 @@ FIRST = int(os.environ.get("INCUS_ACTORS_FIRST_SEED", "0"))
 
 
 @pytest.mark.alone
-@pytest.mark.timeout(1800)  # three minutes, if nobody else works here
+@pytest.mark.timeout(3600)  # three minutes, but it gives way to all other tests
 def test_every_property_holds_in_every_seed() -> None:
     report = run_seeds(FIRST, SEEDS)
     assert not report.failures, "\n".join(

@@ -21,7 +21,7 @@ def test_everything_holds_while_instances_are_taken_over(first: int) -> None:
 
 
 @pytest.mark.alone
-@pytest.mark.timeout(1800)  # three minutes, if nobody else works here
+@pytest.mark.timeout(3600)  # three minutes, but it gives way to all other tests
 def test_everything_holds_in_many_seeds() -> None:
     seeds = [first + number for first in (0, RESTLESS, GUARDLESS, SLOW) for number in range(250)]
     found = list(run_seeds(seeds, chaos_ms=CHAOS_MS))

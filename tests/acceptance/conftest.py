@@ -87,6 +87,8 @@ def incus_on(client_configuration: Path) -> Callable[[LabMember], Incus]:
 def cluster() -> Iterator[LabCluster]:
     """Three members of one cluster, shared by the tests that leave it as they found it."""
     lab = LabCluster.in_namespaces(3, prefix="act")
+    for member in lab.members:
+        member.by_itself = True  # as a user's: what the tests ask of them is imported lazily, in whatever order
     trust(lab)
     try:
         lab.form()

@@ -40,8 +40,8 @@ def processes_of(directory: Path) -> list[int]:
     """
     started, state = f"{LAB_VARIABLE}={directory}/".encode(), f"INCUS_DIR={directory}/".encode()
     inside = f"{directory}/".encode()
-    monitors = [f"{RUN_DIRECTORY}/{digest} ".encode() for digest in digests_of(directory)]
-    machines = [f"{RUN_DIRECTORY}/{digest}-vm/".encode() for digest in digests_of(directory)]
+    places = {f"{RUN_DIRECTORY}/{digest}".encode() for digest in digests_of(directory)}
+    monitors, machines = [place + b" " for place in places], [place + b"-vm/" for place in places]
     spared = ancestors(os.getpid())
     found = []
     for entry in Path("/proc").iterdir():
@@ -57,7 +57,7 @@ def processes_of(directory: Path) -> list[int]:
         )
         monitor = command.startswith(b"[lxc monitor]") and any(path in command for path in (*monitors, inside))
         service = command.partition(b"\0")[0].endswith(b"dnsmasq") and inside in command
-        guard = any(f"{RUN_DIRECTORY}/{digest}".encode() in command.split(b"\0") for digest in digests_of(directory))
+        guard = not places.isdisjoint(command.split(b"\0"))
         machine = any(path in command for path in machines)
         if ours or monitor or service or guard or machine:
             found.append(int(entry.name))

@@ -1,12 +1,14 @@
-"""Daemons that are forked from a process which has loaded their modules: half of a start is loading, and the tests start a thousand.
+"""Daemons that are forked from a process which has loaded their modules: most of a start is loading, and the tests start a thousand.
 
 Owns one such process for each process that asks; called by processes.py when the tests say so. A daemon that begins like this has a session, an
-environment, files and a command line of its own, as `python -m incus_actors.cli.daemon` would have; what is about the start itself is tried with that.
+environment, files and a command line of its own, as `python -m incus_actors.cli.daemon` would have. It has also what a daemon
+imports lazily: what is about the start itself, or about lazy imports, is tried with daemons that start `by_itself`.
 """
 
 from __future__ import annotations
 
 import ctypes
+import importlib
 import json
 import os
 import runpy
@@ -19,11 +21,14 @@ from collections.abc import Mapping, Sequence
 from pathlib import Path
 from typing import IO, Any
 
+from incus_actors import lazy
 from incus_actors.daemon.loading import quickly
 
 _ROOM = 1 << 16  #: for the environment and the command line of a daemon, as /proc shows them
 _MOST = 1 << 18
 _ENVIRONMENT = "INCUS_ACTORS_ROOM"
+#: Libraries that daemons import in the function that needs them, and nearly all of them call
+_LIBRARIES = ("click", "cryptography.hazmat.backends.openssl", "cryptography.hazmat.primitives.serialization", "yaml")
 _ARG_START, _ARG_END, _ENV_START, _ENV_END = range(47, 51)  #: fields of /proc/PID/stat, from 0
 
 
@@ -91,7 +96,8 @@ class Loader:
     def start(
         self, arguments: Sequence[str], environment: Mapping[str, str], *, network: str, output: IO[bytes]
     ) -> LoadedDaemon:
-        """Start a daemon with these arguments, in the network namespace of this path ("": ours). Raises OSError if it can't."""
+        """Start a daemon in the network namespace of this path ("": ours). `arguments` are Python's: `-m MODULE` or a script, then
+        the daemon's. Raises OSError if it can't."""
         if self._process is None or self._process.poll() is not None:
             self._begin()
         order = {
@@ -152,7 +158,7 @@ def _tell(asker: socket.socket, number: int) -> None:
 
 
 def _become(order: dict[str, Any]) -> None:
-    """Be what `python -m incus_actors.cli.daemon` is at its beginning."""
+    """Be what a Python with these arguments is at its beginning."""
     os.setsid()
     if order["network"]:
         space = os.open(order["network"], os.O_RDONLY | os.O_CLOEXEC)
@@ -162,8 +168,7 @@ def _become(order: dict[str, Any]) -> None:
     os.chdir(order["place"])
     os.environ.clear()
     os.environ.update(order["environment"])
-    sys.orig_argv[:] = [sys.executable, "-m", "incus_actors.cli.daemon", *order["arguments"]]
-    sys.argv[:] = [sys.executable, *order["arguments"]]
+    sys.orig_argv[:] = [sys.executable, *order["arguments"]]
     fields = Path("/proc/self/stat").read_text().rpartition(")")[2].split()
     bounds = [int(fields[number - 2]) for number in (_ARG_START, _ARG_END, _ENV_START, _ENV_END)]
     variables = [f"{name}={value}" for name, value in order["environment"].items()]
@@ -175,11 +180,29 @@ def _become(order: dict[str, Any]) -> None:
         ctypes.memmove(start, text, len(text))
 
 
+def _load() -> None:
+    """Import all that a daemon does."""
+    for name in ("incus_actors.daemon.member", *_LIBRARIES):
+        importlib.import_module(name)
+    importlib.import_module("incus_actors.rest.app").collect_routes()
+    for _ in lazy.preload(("incus_actors.",)):
+        pass
+
+
+def _run(arguments: list[str]) -> None:
+    """Do what Python does with these arguments."""
+    if arguments[0] == "-m":
+        sys.argv[:] = arguments[1:]
+        runpy.run_module(arguments[1], run_name="__main__", alter_sys=True)
+    else:
+        sys.argv[:] = arguments
+        runpy.run_path(arguments[0], run_name="__main__")
+
+
 if __name__ == "__main__":
     with quickly():
-        import incus_actors.daemon.member  # noqa: F401 - all that a daemon has loaded
-
+        _load()
     asked = _serve(socket.socket(fileno=int(sys.argv[1])))
     if asked is not None:
         _become(asked)
-        runpy.run_module("incus_actors.cli.daemon", run_name="__main__", alter_sys=True)  # as `python -m` does
+        _run(asked["arguments"])

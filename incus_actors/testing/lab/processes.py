@@ -67,8 +67,8 @@ class LabMember(Struct):
         environment = {**os.environ, **own, **self.environment}
         with self.log.open("ab") as log:
             if loader is not None and self._plain():
-                arguments, network = self.command[len(_PROGRAM) :], "".join(self.enter[1:2]).removeprefix(_IN_NETWORK)
-                self.process = loader.start(arguments, environment, network=network, output=log)
+                network = "".join(self.enter[1:2]).removeprefix(_IN_NETWORK)
+                self.process = loader.start(self.command[1:], environment, network=network, output=log)
                 return
             self.process = subprocess.Popen(
                 [*self.enter, *self.command],
@@ -80,12 +80,13 @@ class LabMember(Struct):
             )
 
     def _plain(self) -> bool:
-        """Whether nothing but its arguments, environment and network tells this daemon from another one."""
+        """Whether nothing but its arguments, environment and network tells this daemon from another one, or a script that runs it."""
         inside = not self.enter or (len(self.enter) == 3 and self.enter[1].startswith(_IN_NETWORK))
+        script = self.command[0] == sys.executable and self.command[1].endswith(".py")
         return (
             not self.by_itself
             and inside
-            and self.command[: len(_PROGRAM)] == _PROGRAM
+            and (script or self.command[: len(_PROGRAM)] == _PROGRAM)
             and "PYTHONPATH" not in self.environment
         )
 

@@ -7,12 +7,14 @@ from pathlib import Path
 from incus_actors import __version__
 from incus_actors.testing.lab.loaded import Loader
 
+DAEMON = ("-m", "incus_actors.cli.daemon")
+
 
 def test_one_ends_as_its_command_would(tmp_path: Path) -> None:
     loader, said = Loader(), tmp_path / "said"
     with said.open("wb") as output:
         ends = [
-            loader.start(arguments, {"INCUS_DIR": directory}, network="", output=output).wait(60)
+            loader.start([*DAEMON, *arguments], {"INCUS_DIR": directory}, network="", output=output).wait(60)
             for arguments, directory in ((["--version"], "/x"), (["--nope"], "/x"), ([], "/proc/nowhere"))
         ]
     assert ends == [0, 2, 1]

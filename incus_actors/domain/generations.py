@@ -29,6 +29,12 @@ def key_of(instance_id: int, created_at: str) -> str:
     return f"{instance_id}-{_digest(created_at)}"
 
 
+def instance_of(key: str) -> int:
+    """Return whose generations have names that begin like this, 0 if that isn't one of ours."""
+    number = key.partition("-")[0]
+    return int(number) if number.isdecimal() else 0
+
+
 def snapshot_name(key: str, snapshot_id: int, created_at: str) -> str:
     """Return the name of the generation that is a snapshot of the user's."""
     return f"{key}@s{snapshot_id}-{_digest(created_at)}"

@@ -20,7 +20,7 @@ from incus_actors.actors.instances.arrivals import OpenDeparture
 from incus_actors.actors.instances.copies import lacking_bridge
 from incus_actors.actors.instances.disks import spec_of
 from incus_actors.actors.storage import growth
-from incus_actors.domain.generations import key_of, newest, of, position, snapshot_name
+from incus_actors.domain.generations import instance_of, key_of, newest, of, position, snapshot_name
 from incus_actors.domain.instance_config import is_true, start_priority
 from incus_actors.domain.leases.leases import SHARED
 from incus_actors.drivers.base import RunStatus
@@ -345,10 +345,10 @@ class CopyHolder:
             async with self._apart(instance_id, failed):
                 await self._left_over(instance_id)
         for key, (project, name) in left.items():
-            async with self._apart(_instance_of(key), failed):
+            async with self._apart(instance_of(key), failed):
                 await self._see_to(generations, key, VolumeSpec(pool, name, project))
         for key in sorted({name.partition("@")[0] for name in await generations.there(pool)}):
-            instance_id = _instance_of(key)
+            instance_id = instance_of(key)
             if (instance_id in ours and self._is_of(key, instance_id)) or (key in left and instance_id in failed):
                 continue
             async with self._apart(instance_id, failed):
@@ -372,7 +372,7 @@ class CopyHolder:
     async def _see_to(self, generations: Generations, key: str, volume: VolumeSpec) -> None:
         """An instance was deleted, or got another name, while this member was away: its old volume here is nobody's now. Only one is touched of
         which the generations say that it is this instance's, and nobody has made another one of."""
-        host, instance_id = self._host, _instance_of(key)
+        host, instance_id = self._host, instance_of(key)
         record = self._record(instance_id) if self._is_of(key, instance_id) else None
         named = queries.location_of(host.database(), volume.project, volume.name)
         used = named is not None and named.node_id == host.member_id()
@@ -431,12 +431,6 @@ class CopyHolder:
             generations = self._host.generations(pool)
             if record.usable and generations is not None:
                 yield pool, generations
-
-
-def _instance_of(key: str) -> int:
-    """Return whose generations have names that begin like this, 0 if that isn't one of ours."""
-    number = key.partition("-")[0]
-    return int(number) if number.isdecimal() else 0
 
 
 def _refusal(row: leases.CopyRow | None, sender: int, epoch: int) -> str:

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import os
 import shutil
+import stat
 from pathlib import Path
 
 from incus_actors.drivers.base import DriverError
@@ -95,3 +96,13 @@ async def grow(path: Path, size: int) -> None:
         raise DriverError(f"Failed to grow {path}: {error.strerror}") from error
     for device in await on_pool(devices, path):
         await run("losetup", "--set-capacity", device)
+
+
+def is_device(source: str) -> bool:
+    """Return whether the source of a pool names a block device, not a file that would need a loop device."""
+    if source.startswith("/dev/"):
+        return True
+    try:
+        return stat.S_ISBLK(Path(source).stat().st_mode)
+    except OSError:
+        return False

@@ -8,7 +8,6 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
-import stat
 from collections.abc import AsyncGenerator, AsyncIterator, Mapping
 from concurrent.futures import ThreadPoolExecutor
 from functools import partial
@@ -90,7 +89,7 @@ class BtrfsStorage(PathStorage):
         try:
             if self._is_on_file(pool):
                 config = await self._make_on_file(pool, target)
-            elif tools.is_uuid(source) or await on_pool(_is_device, source):
+            elif tools.is_uuid(source) or await on_pool(loop.is_device, source):
                 config = await self._make_on_device(pool, target)
             else:
                 config = await self._make_on_subvolume(pool, target)
@@ -106,7 +105,7 @@ class BtrfsStorage(PathStorage):
     async def _mount(self, pool: PoolSpec, source: str, target: Path) -> None:
         await on_pool(target.mkdir, mode=0o711, parents=True, exist_ok=True)
         options = self._mount_options(pool)
-        if source.startswith("/") and not await on_pool(_is_device, source):
+        if source.startswith("/") and not await on_pool(loop.is_device, source):
             options = f"loop,{options}"  # the device goes with the mount, also after a crash
         try:
             await mounts.mount(source, target, "-t", "btrfs", "-o", options)
@@ -440,12 +439,3 @@ class BtrfsStorage(PathStorage):
         if len(made := await on_pool(come)) != 1:
             raise DriverError("The stream of a volume held no subvolume")
         await on_pool(made[0].rename, target)
-
-
-def _is_device(source: str) -> bool:
-    if source.startswith("/dev/"):
-        return True
-    try:
-        return stat.S_ISBLK(Path(source).stat().st_mode)
-    except OSError:
-        return False

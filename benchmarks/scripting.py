@@ -31,6 +31,7 @@ from incus_actors.testing.lab.processes import LabMember
 APPLIED = "INCUS_ACTORS_APPLIED"  #: names the file in which a member notes when it has applied what
 PARTS = ("imports", "seen", "exec", "watchers", "leaders", "many")
 LAST = "the last one"  #: what a crowd of watchers waits for
+TURNS = 8  #: of each crowd: what else the machine does changes from second to second
 _TICK_S = 1 / os.sysconf("SC_CLK_TCK")
 
 
@@ -253,20 +254,20 @@ async def watchers(c: Cluster, lab: LabCluster, address: str, count: int, writes
     times: dict[str, list[float]] = {what: [] for what in crowds}
     spent = {what: Spent(lab) for what in crowds}
     behind_s = []
-    for _ in range(4):
+    for _ in range(TURNS):
         for what, pattern in crowds.items():
             async with crowd(address, pattern, count if pattern else 0) as said:
                 await write()
                 with spent[what].counted():
-                    times[what] += [await timed(write) for _ in range(writes // 4)]
+                    times[what] += [await timed(write) for _ in range(writes // TURNS)]
                 await write(LAST)
                 if pattern == "profiles/watched":
                     begin, seen_by_each = time.perf_counter(), (await said.readline()).split()
                     behind_s.append(time.perf_counter() - begin)
-                    assert seen_by_each == [b"%d" % (writes // 4 + 2)], seen_by_each
+                    assert seen_by_each == [b"%d" % (writes // TURNS + 2)], seen_by_each
     for what, found in times.items():
         row(f"a write, {what}", found, spent[what].total_s)
-    row(f"… from the last of {writes // 4} writes in a row until all {count} have seen each of them", behind_s)
+    row(f"… from the last of {writes // TURNS} writes in a row until all {count} have seen each of them", behind_s)
 
 
 @contextlib.asynccontextmanager

@@ -1,6 +1,6 @@
 """What every REST handler writes with: RouteSpec, envelopes, bodies, ETags, query parameters.
 
-Owns the shape of requests and answers (docs/rest-api.md 2). Used by all `rest/*_routes.py`; it must never touch the
+Owns the shape of requests and answers (docs/rest-api.md 2). Used by all of `rest/routes/`; it must never touch the
 database or an actor.
 """
 

@@ -45,7 +45,7 @@ class Beat(msgspec.Struct, frozen=True, array_like=True):
     total_ram: int
     available_ram: int
     instances: int
-    running: int
+    running: int  #: the same as `instances`, and nobody reads it: it keeps its place on the wire
     echoes: tuple[tuple[int, int, int], ...] = ()
     leader: int = 0  #: whom it follows (itself if it leads)
     disk_full: bool = False  #: its database waits for disk space

@@ -60,7 +60,7 @@ def _read(path: Path) -> str:
     except FileNotFoundError:
         return ""
     try:
-        return os.read(descriptor, 1 << 16).decode()  # once a second on every member: no buffers, no stat
+        return os.read(descriptor, 1 << 16).decode()  # all the time on every member: no buffers, no stat
     finally:
         os.close(descriptor)
 

@@ -1,6 +1,6 @@
 """From an InstanceSpec to liblxc's configuration.
 
-Owns one pure function, `lxc_config`, and the checks of what it cannot express. Called by drivers/lxc/driver.py; must
+Owns `lxc_config`, the names of nics, and the checks of what liblxc cannot express; all pure. Called by the lxc driver; must
 never read the machine (facts come in as LxcMachine) and passes on liblxc lines of users only from `raw.lxc`.
 """
 

@@ -218,7 +218,7 @@ class LxcDriver:
         return self._host.still(self._require(spec))
 
     async def apply_limits(self, spec: InstanceSpec) -> None:
-        """Make changed `limits.*` true for a running instance; nothing for a stopped one."""
+        """Write changed `limits.*` to the control groups of a running instance; nothing for a stopped one."""
         running = self._find(spec)
         if running is not None:
             await load_modules(spec.config.get("linux.kernel_modules", ""))

@@ -42,6 +42,8 @@ BODY_BYTES: Final = 2 << 10  #: of an answer that is remembered
 LIMITED_BODY_BYTES: Final = 200
 _TEXT: Final = 60  #: characters that are left of a longer error
 LOOK_S: Final = 0.1
+#: The answer and the news for watchers leave first: the threads of consensus, which write the entry, run before those that carry them
+KEEP_AFTER_S: Final = 0.005
 _TIME_BYTES: Final = 6
 
 Key = tuple[str, str, bytes]  #: protocol and name of who asks, and the id that was given
@@ -113,6 +115,7 @@ class Claims:
         async def keeping() -> None:
             try:
                 found = await answer()
+                await asyncio.sleep(KEEP_AFTER_S)
                 body = shortened(found, LIMITED_BODY_BYTES if limited else BODY_BYTES)
                 entry = note(_encode(Kept(found.status, body)), frees=True)
                 await commit(self._consensus, entry, proposal_id=_id(key, b"ended"))

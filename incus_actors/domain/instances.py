@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import json
 import re
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Iterable, Mapping
 from typing import Final
 
 from msgspec import Struct
@@ -94,12 +94,9 @@ def root_disk(devices: Devices) -> tuple[str, Mapping[str, str]]:
     return found[0]
 
 
-def root_giver(profiles: Sequence[ProfileLayer], own: Devices) -> str | None:
-    """Return the name of the profile that an instance has its root disk from; None if that is its own, or nobody's."""
-    if any(is_root_disk(device) for device in own.values()):
-        return None
-    giving = (layer.name for layer in reversed(profiles) if any(map(is_root_disk, layer.devices.values())))
-    return next(giving, None)
+def root_pools(devices: Devices) -> list[str]:
+    """Return the pool of each root disk; an instance has exactly one."""
+    return [device.get("pool", "") for device in devices.values() if is_root_disk(device)]
 
 
 def canonical_devices(devices: Devices | None) -> dict[str, dict[str, str]]:

@@ -58,6 +58,7 @@ _BLOCKED: Final = {
     "unix-hotplug": ("restricted.devices.unix-hotplug", "Unix hotplug devices are forbidden"),
     "usb": ("restricted.devices.usb", "USB devices are forbidden"),
 }
+_ISOLATED: Final = "security.idmap.isolated"
 NETWORK_NOT_ALLOWED: Final = "Network not allowed in project"
 VOLUME: Final = "custom volume"
 #: Characters: whoever looks at an instance reads all of its configuration, with its profiles. A key takes as long as so many more.
@@ -116,6 +117,8 @@ def check_restrictions(name: str, project: Config, subject: Subject) -> None:
     check_size(name, subject, sum(map(characters, texts)))
     for key, value in sorted(subject.config.items()):
         _check_key(name, project, subject, key, value)
+    if subject.type == "container":  # Incus lets who leaves the key out get around it
+        _check_key(name, project, subject, _ISOLATED, subject.config.get(_ISOLATED, ""))
     for device_name, device in sorted(subject.devices.items()):
         problem = _device_problem(project, device)
         if not problem and subject.type == "profile":
@@ -166,7 +169,7 @@ def _value_problem(project: Config, key: str, value: str) -> str:
     privilege = project.get("restricted.containers.privilege") or "unprivileged"
     if key == "security.privileged" and is_true(value) and privilege != "allow":
         return "Privileged containers are forbidden"
-    if key == "security.idmap.isolated" and not is_true(value) and privilege == "isolated":
+    if key == _ISOLATED and not is_true(value) and privilege == "isolated":
         return "Non-isolated containers are forbidden"
     if key == "limits.memory.enforce" and value == "soft" and project.get("limits.memory"):
         return "Soft limits don't hold the project to its limits.memory"

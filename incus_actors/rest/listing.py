@@ -15,6 +15,7 @@ from aiohttp import web
 
 from incus_actors.model.caller import Caller
 from incus_actors.model.resources import Network, Pool, Profile
+from incus_actors.model.volumes import Volume
 from incus_actors.rest.context import caller
 from incus_actors.rest.filters import Filter
 from incus_actors.rest.http import all_projects, project_of, recursion, sync, yield_turn
@@ -32,7 +33,7 @@ class OfProject(Protocol):
 
 
 T = TypeVar("T", bound=OfProject)
-Shared = TypeVar("Shared", Network, Pool, Profile)
+Shared = TypeVar("Shared", Network, Pool, Profile, Volume)
 
 
 def visible(request: web.Request, find: Callable[[str | None], Iterable[T]], *, exclusive: bool = True) -> list[T]:
@@ -65,7 +66,7 @@ def shared_with(requestor: Caller, found: Shared) -> Shared:
     the settings of a pool or network only if it is theirs."""
     if requestor.projects is None:
         return found
-    ours = isinstance(found, Profile) or (isinstance(found, Network) and requestor.may_use(found.project))
+    ours = isinstance(found, Profile | Volume) or (isinstance(found, Network) and requestor.may_use(found.project))
     used_by = [url for url in found.used_by if requestor.may_use(_project_in(url))]
     return msgspec.structs.replace(found, used_by=used_by, config=found.config if ours else {})
 

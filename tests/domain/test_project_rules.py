@@ -60,6 +60,14 @@ def test_a_restricted_project_forbids_config(key, value, text):
         rules.check_restrictions("p", {"restricted": "true"}, subject)
 
 
+def test_a_container_that_must_be_isolated_says_so():
+    project = {"restricted": "true", "restricted.containers.privilege": "isolated"}
+    with pytest.raises(MemberError, match="Non-isolated containers are forbidden"):
+        rules.check_restrictions("p", project, one())
+    for kind in ("profile", "virtual-machine"):
+        rules.check_restrictions("p", project, rules.Subject("c1", kind, {}, {}))
+
+
 def test_memory_that_a_project_limits_has_hard_limits():
     project, soft = {"restricted": "true", "limits.memory": "1GiB"}, one(limits__memory__enforce="soft")
     text = f'Invalid value "soft" for config "limits.memory.enforce" {WHERE}: Soft limits don\'t hold the project'
@@ -98,11 +106,7 @@ def test_a_restricted_project_forbids_devices(device, text):
         ({}, {"user.a": "1", "limits.cpu": "2", "nvidia.runtime": "true", "security.nesting": "false"}, {}),
         ({"restricted.containers.nesting": "allow"}, {"security.nesting": "true"}, {}),
         ({"restricted.containers.privilege": "allow"}, {"security.privileged": "true"}, {}),
-        (
-            {"restricted.containers.privilege": "isolated"},
-            {},
-            {},
-        ),  # as a real Incus: only an explicit "false" is refused
+        ({"restricted.containers.privilege": "isolated"}, {"security.idmap.isolated": "true"}, {}),
         ({"restricted.containers.lowlevel": "allow"}, {"raw.lxc": "x", "security.idmap.base": "5"}, {}),
         ({"restricted.containers.interception": "full"}, {"security.syscalls.intercept.mount": "true"}, {}),
         ({"restricted.idmap.uid": "1-5,7", "restricted.idmap.gid": "7"}, {"raw.idmap": "uid 2-4 0\nboth 7 9"}, {}),

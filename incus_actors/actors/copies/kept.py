@@ -15,7 +15,7 @@ from msgspec import Struct, field
 from incus_actors import lazy
 from incus_actors.actors.instances.messages import StandStill
 from incus_actors.actors.runtime.system import ActorSystem
-from incus_actors.domain.generations import Chain, snapshot_name
+from incus_actors.domain.generations import Chain, newest, snapshot_name
 from incus_actors.domain.leases.settings import AIM_MS
 from incus_actors.drivers.base import DriverError
 from incus_actors.drivers.storage.generations import Generations, Still, Work
@@ -54,6 +54,7 @@ class Kept(Struct, eq=False):
     alone_ms: dict[int, int] = field(default_factory=dict)
     #: A stream broke at its difference, and took those of others along: it goes alone until one has come
     spoils: bool = False
+    stream_bytes_max: int = 0  #: of one generation of the volume; 0: any number
 
     @property
     def pool(self) -> PoolSpec:
@@ -88,7 +89,8 @@ class Sending:
 
     async def _difference(self, name: str, _item_before: str) -> AsyncGenerator[bytes, None]:
         before, kept = self.parts[name]
-        base = kept.chain.base_of(self._member)
+        base, size = kept.chain.base_of(self._member), 0
+        most = kept.stream_bytes_max if newest([name]) and not kept.attached else 0
         try:
             async with contextlib.aclosing(
                 self._generations.difference(self.pool, name, before, self._member, base)
@@ -96,6 +98,9 @@ class Sending:
                 async for chunk in chunks:
                     if self.over:
                         raise DriverError("It is not wanted any more")
+                    size += len(chunk)
+                    if 0 < most < size:
+                        raise DriverError("Written out, its files are many times what its disk may hold")
                     kept.bytes += len(chunk)
                     self.moved_s = time.monotonic()
                     yield chunk

@@ -22,6 +22,7 @@ from incus_actors.actors.instances.copies import attached_volumes, tied
 from incus_actors.actors.instances.disks import spec_of
 from incus_actors.actors.runtime.ref import AskError
 from incus_actors.actors.runtime.system import ActorSystem
+from incus_actors.actors.storage import growth
 from incus_actors.clock import Moment, moment, raw_ms
 from incus_actors.domain.evacuation import host_bridges
 from incus_actors.domain.generations import UNREACHED, Chain, Part, key_of, of
@@ -175,7 +176,8 @@ class CopySender:
             if record.phase or tied(record, its):
                 continue
             try:
-                one = await self._one(record, epochs[instance_id])
+                if one := await self._one(record, epochs[instance_id]):
+                    one.stream_bytes_max = growth.stream_bytes_max(host, record, one.volume)
                 others = {key: spec_of(host, row) for key, row in its.keyed.items()}
             except ApiError as error:
                 _log.warning("instance %s can't have copies now: %s", record.name, error)

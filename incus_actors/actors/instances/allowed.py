@@ -50,8 +50,7 @@ def check_allowed(host: Host, record: InstanceRecord) -> None:
         check_restrictions(record.project, config, subject)
     except MemberError as error:
         raise BadRequestError(str(error)) from None
-    if restricted(config) and config.get("restricted.containers.lowlevel") != "allow":
-        _check_kernel_limits(record)
+    check_kernel_limits(host, record)
 
 
 def held_keys(host: Host, record: InstanceRecord, *, starting: bool = False) -> dict[str, str | None]:
@@ -73,9 +72,16 @@ def held_keys(host: Host, record: InstanceRecord, *, starting: bool = False) -> 
     return found
 
 
-def _check_kernel_limits(record: InstanceRecord) -> None:
+def check_kernel_limits(host: Host, record: InstanceRecord) -> None:
     """Raise BadRequestError for `limits.kernel.*` above what processes of this machine have as a rule: with real-time priorities,
     better niceness or locked memory a tenant takes from all others."""
+    project = projects.project(host.database(), record.project)
+    if (
+        project is None
+        or not restricted(project.config)
+        or project.config.get("restricted.containers.lowlevel") == "allow"
+    ):
+        return
     for key, value in sorted(record.expanded_config.items()):
         number = getattr(resource, f"RLIMIT_{key.removeprefix('limits.kernel.').upper()}", None)
         if not key.startswith("limits.kernel.") or number is None or not value:

@@ -188,7 +188,8 @@ class ArrivalsActor(Actor):
                 stream = Unpacking(self._while_wanted(chunks, message.claim))
                 head = await stream.head()
                 parts = self._parts(stream, message, volume)
-                bounded = msgspec.structs.replace(volume, most_bytes=growth.most_bytes(host, record, volume))
+                most = growth.most_bytes(host, record, volume)
+                bounded = msgspec.structs.replace(growth.as_it_is(host, record, volume), most_bytes=most)
                 taking = ReceiveVolume(bounded, head.form, parts, moves=True)
                 await self.context.system.ref(STORAGE_PATH).ask(taking, deadline_s=WORK_S)
             if message.live is not None:

@@ -237,12 +237,14 @@ def restored_config(record: InstanceRecord, found: InstanceSnapshotRow) -> dict[
 
 
 async def restored_devices(host: Host, record: InstanceRecord, found: InstanceSnapshotRow) -> Devices:
-    """Return the devices of an instance that goes back to a snapshot: those that it had. If its pool can't make the root disk as small as
+    """Return the devices of an instance that goes back to a snapshot: those that it had, in the pool where it is now. If that can't make the root disk as small as
     they say, they say how large it will be: limits of projects count that. Raises DriverError."""
     devices = {name: dict(device) for name, device in found.devices.items()}
     expanded = expand_devices(record.layers, devices)
     name, root = root_disk(expanded)
     volume = host.volume_of(replace(record, expanded_devices=expanded))
+    if root.get("pool") != volume.pool.name:  # it has moved since
+        root = devices[name] = {**root, "pool": volume.pool.name}
     if size := own_size(volume):
         least = await host.storage[volume.pool.driver].size_min(volume, found.name)
         if size < least:

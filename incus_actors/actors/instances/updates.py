@@ -18,12 +18,15 @@ from incus_actors.actors.instances.messages import Update
 from incus_actors.actors.instances.profile_update import ProfileUpdate, check_stopped
 from incus_actors.actors.runtime.system import ActorSystem
 from incus_actors.actors.storage.messages import ActivateVolume, ResizeVolume
+from incus_actors.actors.storage.open_files import limit_of
 from incus_actors.domain.instance_config import DISK_SIZE, parse_size
 from incus_actors.domain.instances import check_hotplug, check_state_kept, root_disk
 from incus_actors.drivers.base import DriverError, RunStatus
-from incus_actors.errors import ApiError, BadRequestError, NotFoundError
-from incus_actors.model.transaction import joined
+from incus_actors.drivers.storage.sizes import own_size
+from incus_actors.errors import ApiError, BadRequestError, MemberError, NotFoundError
+from incus_actors.model.transaction import Transaction, joined
 from incus_actors.state.queries import instances as queries
+from incus_actors.state.queries import plans
 from incus_actors.state.queries.instances import InstanceRecord
 from incus_actors.state.transactions import instances as transactions
 
@@ -56,26 +59,44 @@ class Updates:
         if running:
             check_hotplug(before.expanded_devices, message.devices)
             await self._follow_or_back(before, after)
-        await self._resize_root(before, after)
+        besides, grows = message.besides, self._grows_for_good(before, after)
+        if grows:  # others may take the room first
+            besides = joined(besides, Transaction(transactions.note_disk_sizes({before.id: _root_size(before)})))
+        else:
+            await self._resize_root(before, after)
         try:
             await nics.commit_change(
                 self._host,
                 (before, after),
                 free,
-                lambda guards: joined(transactions.update(before.id, before.node_id, change, guards), message.besides),
+                lambda guards: joined(transactions.update(before.id, before.node_id, change, guards), besides),
             )
         except ApiError:
-            await self._resize_root(after, before)
+            if not grows:
+                await self._resize_root(after, before)
             if running:
                 await self._follow(self.profiles.wanted(before))
             raise
-        if _root_size(before) != _root_size(after) and self._has_other_size(before):  # it has that now
+        problem = await self.settle_disk(after) if grows else ""
+        if not grows and _root_size(before) != _root_size(after) and self._has_other_size(before):  # it has that now
             await self._host.commit(transactions.set_keys(before.id, before.node_id, {DISK_SIZE: None}))
         if running:
             self.profiles.took(after)
             self._host.guests.changed(after)
             await self._note_nics(after)
         await self._note_held(after)
+        if problem:
+            raise MemberError(f"Saved, but the root disk has not grown yet: {problem}")
+
+    def _grows_for_good(self, before: InstanceRecord, after: InstanceRecord) -> bool:
+        """Whether a disk that can't shrink again is to grow, in a project that limits its disks."""
+        old, new = (self._host.volume_of(record) for record in (before, after))
+        return new.is_disk and own_size(new) > own_size(old) and limit_of(self._host, new) is not None
+
+    def _is_leaving(self, record: InstanceRecord) -> bool:
+        """Whether its volume is on its way to another place, with the size that it had."""
+        plan = plans.about(self._host.database(), "instance", record.id)
+        return plan is not None and plan.kind == "instance.move" and plan.step != "start" and not plan.undoing
 
     async def _check_config(self, before: InstanceRecord, after: InstanceRecord) -> None:
         """Raise BadRequestError "Invalid config: …" for new values that this machine can't honour."""
@@ -132,7 +153,7 @@ class Updates:
 
         There may be more in it: until it is as it should be, it counts as what it was (services/projects/guard.py).
         """
-        if not self._has_other_size(record):
+        if not self._has_other_size(record) or self._is_leaving(record):
             return ""
         try:
             volume = self._host.volume_of(record)

@@ -10,6 +10,8 @@ from __future__ import annotations
 from collections.abc import Mapping
 from typing import Final
 
+from msgspec.structs import replace
+
 from incus_actors.actors.host import Host
 from incus_actors.actors.storage.open_files import limit_of
 from incus_actors.domain.generations import newest
@@ -18,20 +20,29 @@ from incus_actors.drivers.storage.generations import Generations, Weighs
 from incus_actors.drivers.storage.sizes import own_size, too_much
 from incus_actors.drivers.storage.specs import PoolSpec, VolumeSpec
 from incus_actors.errors import UNREADABLE, ApiError
-from incus_actors.model.config_values import parse_size
 from incus_actors.state.queries import instances as queries
 from incus_actors.state.queries.instances import InstanceRecord
 
 SPARE_BYTES: Final = 16 << 20  #: for the metadata of small volumes
 
 
+def as_it_is(host: Host, record: InstanceRecord, volume: VolumeSpec) -> VolumeSpec:
+    """Return the root `volume` of an instance with the size that it still has, while it is to get another one."""
+    noted = queries.volatile(host.database(), record.id).get(DISK_SIZE)
+    return volume if noted is None else replace(volume, config={**volume.config, "size": noted})
+
+
 def most_bytes(host: Host, record: InstanceRecord, volume: VolumeSpec) -> int:
     """Return what the root `volume` of an instance may hold when it has arrived, 0 for any amount: a quarter more than it counts for."""
     if volume.is_disk or limit_of(host, volume) is None:
         return 0
-    size = own_size(volume)
-    sizes = size, parse_size(queries.volatile(host.database(), record.id).get(DISK_SIZE) or str(size))
+    sizes = own_size(volume), own_size(as_it_is(host, record, volume))
     return max(sizes) * 5 // 4 + SPARE_BYTES if all(sizes) else 0
+
+
+def stream_bytes_max(host: Host, record: InstanceRecord, volume: VolumeSpec) -> int:
+    """Return how long the stream of one generation may be, 0 for any length: a disk full of empty files takes some three times its size."""
+    return 4 * most_bytes(host, record, volume) if isinstance(host.generations(volume.pool), Weighs) else 0
 
 
 async def drop_overgrown(

@@ -31,6 +31,8 @@ class PathReceiver:
         self._moves = moves
         #: With room for whatever comes, or for what it may hold
         self._coming = replace(volume, config={}) if moves else volume
+        #: Twice as much, as a difference writes before it removes; not behind a snapshot, which may be of a larger disk
+        self._bounded = replace(volume, config={"size": str(2 * volume.most_bytes)}) if volume.most_bytes else None
         self._form = form
         self._work = work
         self._name = ""  #: of what has come in last
@@ -56,7 +58,9 @@ class PathReceiver:
         self._count += 1
         prefix = backup_prefix(snapshot, self._volume.kind)
         form = f"{TAR}@{prefix}" if self._form == BACKUP else self._form
-        await storage.take_in(self._coming, form, chunks, item, before)
+        if snapshot and not self._is_pass(snapshot):
+            self._bounded = None
+        await storage.take_in(self._bounded or self._coming, form, chunks, item, before)
         if self._form in (TAR, BACKUP):
             await check_tree(self._volume, item)
         if snapshot and not self._is_pass(snapshot):

@@ -339,6 +339,7 @@ class InstanceCreator:
         async def attempt() -> Outcome:
             with self._host.database().snapshot() as database:
                 room = self._check_room(database, checked)  # others may have taken it while the image came
+                _check_same_pool(database, checked)
             return await self._commit(creation.in_(joined(transactions.create(new), room)))
 
         outcome = await until_unchanged(attempt, attempts=None)
@@ -421,6 +422,16 @@ class InstanceCreator:
             )
             self._host.driver.validate(spec)
         return pool, spec
+
+
+def _check_same_pool(database: Reader, checked: CheckedRequest) -> None:
+    """Raise BadRequestError if its profiles give another root disk by now than the one that is about to be made."""
+    found = queries.profile_layers(database, checked.profile_ids)
+    now = [found[profile_id] for profile_id in checked.profile_ids if profile_id in found]
+    own = rules.canonical_devices(checked.post.devices)
+    before, after = (rules.root_pools(rules.expand_devices(layers, own)) for layers in (checked.profiles, now))
+    if len(now) == len(checked.profiles) and before != after:  # that one is gone says its transaction
+        raise BadRequestError(f"{RECORD}The root disk in its profiles has changed meanwhile", remedy="try again")
 
 
 def check_image(image: ImageRecord, kind: str) -> None:

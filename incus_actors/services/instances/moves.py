@@ -25,7 +25,7 @@ from incus_actors.domain import instances as rules
 from incus_actors.domain.instance_config import check_config
 from incus_actors.domain.instances import check_state_kept
 from incus_actors.domain.names import check_instance_name
-from incus_actors.domain.project_rules import Subject
+from incus_actors.domain.project_rules import Subject, disk_of
 from incus_actors.drivers.storage import backup_files
 from incus_actors.errors import (
     ApiError,
@@ -210,7 +210,11 @@ class InstanceMoveService:
         with host.database().snapshot() as database:
             after = self._after(database, move, change)
             subject = Subject(move.name, record.type, after.expanded_config, after.expanded_devices)
-            return joined(free, _admitted(database, record, move.project, subject, change.config))
+            room = _admitted(database, record, move.project, subject, change.config)
+        had = rules.root_disk(record.expanded_devices)[1].get("size", "")
+        if had == disk_of(subject)[1]:
+            return joined(free, room)
+        return joined(free, room, Transaction(transactions.note_disk_sizes({record.id: had})))  # until its next start
 
     def to_member(self, instance_id: int, member_id: int, origin: str = "", *, rather_live: bool = False) -> Move:
         """Return the move of an instance of this member to another, as it is; `rather_live`: with its memory, if it can. Raises ApiError."""
@@ -295,6 +299,7 @@ def _admitted(
     """Return what must hold when an instance becomes `subject`, with `config` of its own, in this project. Raises unless that allows it."""
     if record.stateful:
         check_state_kept(record.name, record.expanded_devices, subject.devices)
+    project_guard.check_moved_disk(database, record, project, subject)
     if project == record.project:
         return project_guard.check_update(database, record, subject.config, subject.devices)
     given = {key: value for key, value in config.items() if not key.startswith("volatile.")}

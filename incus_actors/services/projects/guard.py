@@ -15,11 +15,11 @@ from msgspec.structs import replace
 from incus_actors import lazy
 from incus_actors.domain import project_limits as limits
 from incus_actors.domain import project_rules as rules
-from incus_actors.domain.instance_config import HELD, SAVED
+from incus_actors.domain.instance_config import DISK_SIZE, HELD, SAVED
 from incus_actors.domain.instances import ProfileLayer, check_state_kept, expand_config, expand_devices, is_root_disk
 from incus_actors.domain.leases.leases import MODE
 from incus_actors.domain.project_rules import Subject
-from incus_actors.errors import MemberError
+from incus_actors.errors import BadRequestError, MemberError
 from incus_actors.model.config_values import parse_size
 from incus_actors.model.transaction import NOTHING, Transaction, joined
 from incus_actors.state.queries import devices as device_queries
@@ -288,6 +288,22 @@ def check_update(db: Reader, record: InstanceRecord, config: Config, devices: De
     except MemberError as error:
         raise MemberError(f"Failed checking if instance update allowed: {error}") from None
     return _check_changed(db, "instance", project, [changed])
+
+
+def check_moved_disk(db: Reader, record: InstanceRecord, project: str, new: Subject) -> None:
+    """Raise BadRequestError if an instance would count for less than its root disk is, in the `project` and pool that it moves to: that
+    arrives as large as it is."""
+    (pool, size), (old_pool, had) = rules.disk_of(new), rules.disk_of(_subject(record))
+    if (project, pool, size) == (record.project, old_pool, had) or not size:
+        return
+    had = queries.volatile(db, record.id).get(DISK_SIZE, had)
+    if limits.disk_limit(config_of(db, project), pool) is not None and not 0 < parse_size(had or "0") <= parse_size(
+        size
+    ):
+        raise BadRequestError(
+            f'A move doesn\'t make the root disk smaller, and project "{project}" limits its disks',
+            remedy=f'give it a "size" of {size} first',
+        )
 
 
 def check_profile(db: Reader, owner: str, profile_id: int, layer: ProfileLayer) -> Transaction:

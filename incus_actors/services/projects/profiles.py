@@ -20,8 +20,9 @@ from incus_actors.domain.instances import (
     ProfileLayer,
     canonical_devices,
     check_profile_devices,
+    expand_devices,
     is_root_disk,
-    root_giver,
+    root_pools,
 )
 from incus_actors.domain.names import check_plain
 from incus_actors.errors import BadRequestError, ForbiddenError, MemberError, NotFoundError
@@ -142,10 +143,11 @@ class ProfileService:
                 raise MemberError(str(error)) from None
             room = self._check_projects(owner.name, row.id, name, config, devices)
             guards = transactions.profile_guards(row.id, row.description, row.config, row.devices)
-            if _root_pool(row.devices) not in ("", _root_pool(devices)):
-                guards = (*guards, self._check_root_disk(row))
+            layer = ProfileLayer(name, config, devices)
+            if _places(row.devices) != _places(devices):
+                guards = (*guards, self._check_root_disk(row, layer))
             new = transactions.replace_profile(row.id, (owner.id, name), guards, description, config, devices)
-            await commit(self._consensus, joined(new, room, self._disks(row, ProfileLayer(name, config, devices))))
+            await commit(self._consensus, joined(new, room, self._disks(row, layer)))
             if (config, devices) == (row.config, row.devices):
                 return None
             names = row.devices.keys() | devices.keys()
@@ -158,7 +160,7 @@ class ProfileService:
 
     def _disks(self, row: ProfileRow, layer: ProfileLayer) -> Transaction:
         """Return what notes how large root disks still are that the profile gives another size: their members change them after this."""
-        if _root(row.devices).get("size") == _root(layer.devices).get("size"):
+        if row.devices == layer.devices:
             return NOTHING
         return Transaction(note_disk_sizes(project_guard.resized(self._database, row.id, layer)))
 
@@ -177,18 +179,19 @@ class ProfileService:
         project_guard.check_profile_itself(self._database, owner, layer)
         return room
 
-    def _check_root_disk(self, row: ProfileRow) -> Guard:
-        """Raise MemberError if an instance has its root disk from a profile that shall give another or none.
+    def _check_root_disk(self, row: ProfileRow, new: ProfileLayer) -> Guard:
+        """Raise MemberError if an instance would have its root disk in another pool with this version of a profile, or none, or two.
 
         Return a guard that holds while the profile gets no other users.
         """
         guard = transactions.users_guard(row.id, queries.user_ids(self._database, row.id))
-        siblings = queries.profiles(self._database, row.project_id)
-        layers = {one.name: ProfileLayer(one.name, one.config, one.devices) for one in siblings}
-        for record in instance_queries.all_of(self._database, projects={project for project, _ in row.used_by}):
-            applied = [layers[profile] for profile in record.profiles if profile in layers]
-            if (record.project, record.name) in row.used_by and root_giver(applied, record.devices) == row.name:
-                raise MemberError("At least one instance relies on this profile's root disk device")
+        users = set(row.used_by)
+        for record in instance_queries.all_of(self._database, projects={project for project, _ in users}):
+            if (record.project, record.name) in users:
+                applied = [new if one.name == new.name else one for one in record.layers]
+                before, after = root_pools(record.expanded_devices), root_pools(expand_devices(applied, record.devices))
+                if len(before) == 1 and after != before:
+                    raise MemberError("At least one instance relies on this profile's root disk device")
         return guard
 
     async def rename(self, project: str, name: str, post: NamePost, caller: Caller | None = None) -> str:
@@ -248,6 +251,11 @@ def editable(profile: Profile) -> object:
     return [profile.config, profile.description, profile.devices]
 
 
+def _places(devices: Devices) -> dict[str, str | None]:
+    """Return all that decides about root disks: any device may hide another profile's of that name."""
+    return {name: device.get("pool") if is_root_disk(device) else None for name, device in devices.items()}
+
+
 def _shown(row: ProfileRow) -> Profile:
     return Profile(
         config=row.config,
@@ -257,11 +265,3 @@ def _shown(row: ProfileRow) -> Profile:
         used_by=[url_of("instances", instance, project=project) for project, instance in row.used_by],
         project=row.project,
     )
-
-
-def _root_pool(devices: Devices) -> str:
-    return _root(devices).get("pool", "")
-
-
-def _root(devices: Devices) -> Mapping[str, str]:
-    return next((device for device in devices.values() if is_root_disk(device)), {})

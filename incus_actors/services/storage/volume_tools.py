@@ -29,6 +29,7 @@ from incus_actors.model import config_keys
 from incus_actors.model.caller import Caller
 from incus_actors.model.transaction import Outcome, Transaction
 from incus_actors.services.projects import guard as project_guard
+from incus_actors.state.queries import projects
 from incus_actors.state.queries import storage as pool_queries
 from incus_actors.state.queries import volumes as queries
 from incus_actors.state.queries.projects import ProjectRow, owner_of
@@ -77,9 +78,11 @@ class VolumeTools:
             raise NotFoundError("Storage pool not found")
         return found
 
-    def project_id(self, project: str) -> int:
-        """Return the id of the project whose volumes `project` uses. Raises NotFoundError."""
-        return self._owner(project).id
+    def project_id(self, project: str, type_: str = "custom") -> int:
+        """Return the id of the project whose volumes of a type `project` uses: those of instances are never borrowed. Raises NotFoundError."""
+        owner = self._owner(project)
+        own = None if type_ == "custom" or owner.name == project else projects.project(self.host.database(), project)
+        return (own or owner).id
 
     def project_name(self, project: str) -> str:
         """Return the name of the project whose volumes `project` uses. Raises NotFoundError."""
@@ -109,7 +112,7 @@ class VolumeTools:
         """
         self.check_type(address.type)
         pool_id = self.pool(address.pool).id
-        project_id = self.project_id(address.project)
+        project_id = self.project_id(address.project, address.type)
         found = queries.volumes(
             self.host.database(),
             pool_id=pool_id,

@@ -6,7 +6,10 @@ the volume. Rows come first and carry a mark until the work is done, so that a c
 
 from __future__ import annotations
 
-from collections.abc import Awaitable, Callable, Collection
+import asyncio
+import math
+from collections.abc import Awaitable, Callable
+from weakref import WeakValueDictionary
 
 from msgspec.structs import replace
 
@@ -24,7 +27,7 @@ from incus_actors.consensus.commit import Expect, until_unchanged
 from incus_actors.domain.project_rules import VOLUME, volume_subject
 from incus_actors.drivers.storage.sizes import wanted_size
 from incus_actors.drivers.storage.specs import Usage, VolumeSpec
-from incus_actors.errors import BadRequestError, ConflictError, MemberError, NotFoundError
+from incus_actors.errors import ApiError, BadRequestError, ConflictError, MemberError, NotFoundError
 from incus_actors.model import config_keys
 from incus_actors.model.caller import Caller, check_may_use
 from incus_actors.model.shares import ShareState
@@ -55,6 +58,7 @@ class VolumeService:
 
     def __init__(self, tools: VolumeTools) -> None:
         self._tools = tools
+        self._changing: WeakValueDictionary[int, asyncio.Lock] = WeakValueDictionary()  #: by volume
 
     # --- reading --------------------------------------------------------------------------------------------
 
@@ -79,7 +83,8 @@ class VolumeService:
         row = tools.pool(pool)
         if type_ is not None:
             tools.check_type(type_)
-        projects: Collection[int] | None = None if project is None else [tools.project_id(project)]
+        owners = {} if project is None else {kind: tools.project_id(project, kind) for kind in queries.TYPE_NUMBERS}
+        projects = set(owners.values()) or None
         with tools.host.database().snapshot() as database:
             found = queries.volumes(
                 database, pool_id=row.id, project_ids=projects, type_=type_, node_id=member_id, whole=False
@@ -87,6 +92,8 @@ class VolumeService:
             if projects is not None and type_ in (None, "image"):
                 others = queries.volumes(database, pool_id=row.id, type_="image", node_id=member_id, whole=False)
                 found = [volume for volume in found if volume.type != "image"] + others
+            if owners:
+                found = [one for one in found if one.type == "image" or one.project_id == owners[one.type]]
             if limited:
                 found = [volume for volume in found if volume.type != "image"]
             uses = queries.uses(database, pool=pool)
@@ -241,7 +248,9 @@ class VolumeService:
             await self._change(row, description, config, [key for key in put.config or {} if key not in config])
             return row
 
-        changed = await until_unchanged(attempt)
+        # Who loses gives the volume its old size again, which must not be after another one's change.
+        async with self._changing.setdefault(self._tools.find_here(address).id, asyncio.Lock()):
+            changed = await until_unchanged(attempt)
         if put.restore:
             self._tools.lifecycle("storage-volume-restored", changed, caller, snapshot=put.restore)
         if not put.restore or put.config is not None:
@@ -266,15 +275,23 @@ class VolumeService:
         old = tools.spec(row)
         new = replace(old, config=config)
         resized = row.type == "custom" and config.get("size", "") != row.config.get("size", "")
-        if resized:
+        shrinks = resized and (wanted_size(new) or math.inf) < (wanted_size(old) or math.inf)
+        old_rows, new_rows = (row.description, row.config), (description, config)
+        # At no moment is it larger than its row says, which is what its project counts.
+        if shrinks:
             await tools.ask(ResizeVolume(new, wanted_size(new)))
         try:
-            old_rows, new_rows = (row.description, row.config), (description, config)
             await tools.commit(joined(transactions.update(row.id, tools.host.member_id(), old_rows, new_rows), room))
         except BaseException:
-            if resized and row.content == "filesystem":  # a disk never shrinks
+            if shrinks and row.content == "filesystem":
                 await tools.ask(ResizeVolume(old, wanted_size(old)))
             raise
+        if resized and not shrinks:
+            try:
+                await tools.ask(ResizeVolume(new, wanted_size(new)))
+            except ApiError:
+                await tools.commit(transactions.update(row.id, tools.host.member_id(), new_rows, old_rows))
+                raise
 
     async def _restore(self, row: VolumeRow, snapshot: str) -> None:
         tools = self._tools
@@ -306,6 +323,8 @@ class VolumeService:
         self.check_free(post.pool or address.pool, project, post.name)
         if tools.running_users(row):
             raise MemberError("Volume is still in use by running instances")
+        if tools.project_id(project) != row.project_id and queries.uses(tools.host.database(), pool=row.pool).of(row):
+            raise BadRequestError(IN_USE, remedy="disks don't follow it to another project: detach it first")
         return row
 
     # --- deleting -------------------------------------------------------------------------------------------

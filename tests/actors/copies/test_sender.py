@@ -186,3 +186,6 @@ async def test_what_nobody_wants_any_more_is_sent_no_further() -> None:
 
     with pytest.raises(DriverError, match="not wanted"):
         await read()
+    kept.stream_bytes_max, sending.over = 1000, False
+    with pytest.raises(DriverError, match="many times what its disk may hold"):  # nor is a tenant's without end
+        await anext(frame async for frame in sending.stream(("dir",)) if not frame)

@@ -176,8 +176,11 @@ async def test_the_root_disk_that_an_instance_has_from_a_profile_stays(kit):
     assert profiles.get("default", "default") == before
     await profiles.update("default", "default", ProfilePut(devices={"disk": {**root, "size": "1GiB"}}))
     await profiles.update("default", "web", ProfilePut())  # nobody uses it
-    await profiles.update("default", "web", ProfilePut(devices={"root": root}))
     await kit.sql("INSERT INTO instances_profiles (instance_id, profile_id, apply_order) VALUES (1, 2, 1)")
+    for devices in ({"disk": {**root, "pool": "p2"}}, {"second": root}, {"disk": {"type": "none"}}):
+        with pytest.raises(MemberError, match="relies"):  # nor does a later profile take its place
+            await profiles.update("default", "web", ProfilePut(devices=devices))
+    await profiles.update("default", "web", ProfilePut(devices={"disk": root}))
     await profiles.update("default", "default", ProfilePut())  # "web" gives it now
     with pytest.raises(MemberError, match="relies"):
         await profiles.update("default", "web", ProfilePut())

@@ -270,6 +270,10 @@ async def test_no_tenant_gets_more_of_the_machine_than_others(tenant, key, more,
     with pytest.raises(ApiError, match=forbidden):
         await life.change_state("default", "c1", start)
     await life.patch("default", "c1", InstancePatch(config={f"limits.kernel.{key}": "20"}))
+    with pytest.raises(ApiError, match=forbidden):
+        await tenant.machine.instances.together.commit(
+            "default", TogetherPost(set=[Setting(path="instances/c1", key=f"limits.kernel.{key}", value=more)])
+        )
     await life.change_state("default", "c1", start)
 
 

@@ -186,6 +186,10 @@ async def no_more_than_its_size(driver, pool, volume):
                 await receiver.receive("", watched(sending))
         assert form == "tar" or sum(found) < 12 << 20  # tar goes on with the files that have room
     async with driver.receiver(replace(small, most_bytes=8 << 20), "btrfs", moves=True) as receiver:
+        with pytest.raises(DriverError, match="Disk quota exceeded"):
+            async with contextlib.aclosing(driver.send(volume, "", "btrfs")) as sending:
+                await receiver.receive("", sending)
+    async with driver.receiver(replace(small, most_bytes=24 << 20), "btrfs", moves=True) as receiver:
         await receiver.receive("", driver.send(volume, "", "btrfs"))
         with pytest.raises(MemberError, match=r"3\d MiB are in it"):  # a tenant's doesn't grow on its way
             await receiver.keep()

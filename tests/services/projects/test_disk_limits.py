@@ -1,0 +1,141 @@
+"""A disk is never larger than its project counts, nor in another pool (docs/benchmarks/attack-2026-12-26-second.md)."""
+
+from __future__ import annotations
+
+import asyncio
+import os
+
+import pytest
+from instance_kit import ignore, machines
+
+from incus_actors.domain.instance_config import DISK_SIZE
+from incus_actors.errors import BadRequestError, MemberError, NotFoundError
+from incus_actors.model.caller import Caller
+from incus_actors.model.instances import (
+    InstancePatch,
+    InstancePost,
+    InstanceSnapshotsPost,
+    InstanceSource,
+    InstancesPost,
+)
+from incus_actors.model.volumes import VolumePost, VolumePut, VolumesPost
+from incus_actors.rest.listing import shared_with
+from incus_actors.services.storage.volume_tools import VolumeAddress
+from incus_actors.state.queries import instances as queries
+from incus_actors.state.queries import volumes as volume_queries
+from incus_actors.tasks import spawn
+
+from .test_limits import limit, together
+
+pytestmark = pytest.mark.skipif(os.geteuid() != 0, reason="volumes belong to root")
+
+NOTHING = InstanceSource(type="none")
+
+
+def root(size: str, pool: str = "local") -> dict[str, dict[str, str]]:
+    return {"root": {"type": "disk", "path": "/", "pool": pool, "size": size}}
+
+
+def at(name: str, project: str = "default", type_: str = "custom") -> VolumeAddress:
+    return VolumeAddress("local", project, type_, name)
+
+
+@pytest.fixture
+async def machine(tmp_path):
+    """Its project "default" is a tenant's, with 20 MiB; "p" has no volumes of its own."""
+    async with machines(tmp_path) as (one,):
+        await one.execute("INSERT INTO projects (id, name) VALUES (7, 'p')")
+        await limit(one, restricted="true", restricted__snapshots="allow", limits__disk="20MiB")
+        yield one
+
+
+async def test_disks_that_lose_the_race_for_the_room_have_not_grown(machine):
+    life, names = machine.volumes.life, ("a", "b", "c")
+    for name in names:
+        await life.create("local", "default", VolumesPost(name=name, content_type="block", config={"size": "1MiB"}))
+    await together(*(life.update(at(name), VolumePut(config={"size": "16MiB"})) for name in names))
+    disks = machine.server.directory.glob("storage-pools/local/custom/*/root.img")
+    assert sorted(disk.stat().st_size >> 20 for disk in disks) == [1, 1, 16]
+
+
+async def test_a_change_that_loses_leaves_the_size_of_the_one_that_has_won(machine, monkeypatch):
+    life, sizes = machine.volumes.life, []
+
+    async def resize_volume(_volume, size: int) -> None:
+        sizes.append(size >> 20)
+
+    def unchanged(now: list) -> None:
+        if now[-1] != {"size": "20MiB"}:
+            raise MemberError("ETag doesn't match")
+
+    await life.create("local", "default", VolumesPost(name="a", config={"size": "20MiB"}))
+    monkeypatch.setattr(machine.storage, "resize_volume", resize_volume)
+    await together(*(life.update(at("a"), VolumePut(config={"size": f"{n}MiB"}), expect=unchanged) for n in (1, 2)))
+    assert life.get(at("a")).config == {"size": f"{sizes[-1]}MiB"}
+
+
+async def test_a_move_makes_no_disk_smaller_on_paper(machine, monkeypatch):
+    await machine.create("c1", source=NOTHING, devices=root("10MiB"))
+    moves, life = machine.instances.moves, machine.instances.life
+    with pytest.raises(BadRequestError, match="doesn't make the root disk smaller"):
+        await moves.check("default", "c1", InstancePost(name="c2", devices=root("1MiB")), "")
+    move = await moves.check("default", "c1", InstancePost(name="c2", devices=root("15MiB")), "")
+    arriving, go_on, take_in = asyncio.Event(), asyncio.Event(), machine.storage.take_in
+
+    async def slowly(*given) -> None:
+        arriving.set()
+        await go_on.wait()
+        await take_in(*given)
+
+    monkeypatch.setattr(machine.storage, "take_in", slowly)
+    moving = spawn(moves.move(move, ignore), name="move")
+    await arriving.wait()
+    with pytest.raises(MemberError, match="is busy"):
+        await life.patch("default", "c1", InstancePatch(devices=root("1MiB")))
+    go_on.set()
+    await moving
+    assert machine.config("c2")[DISK_SIZE] == "10MiB", "it grows when it starts"
+
+
+async def test_a_snapshot_of_another_pool_does_not_take_the_disk_there_on_paper(machine):
+    await machine.create("c1", source=NOTHING, devices=root("10MiB"))
+    await machine.instances.snapshots.create("default", "c1", InstanceSnapshotsPost(name="s"))
+    await machine.execute("UPDATE instances_snapshots_devices_config SET value = 'other' WHERE key = 'pool'")
+    await machine.instances.snapshots.restore("default", "c1", "s")
+    assert queries.find(machine.database, "default", "c1").devices == root("10MiB")
+
+
+async def test_nor_does_a_profile_that_changes_while_an_instance_is_made(machine):
+    await machine.execute("DELETE FROM projects_config WHERE key = 'limits.disk'")
+    creator = machine.instances.creator
+    checked = creator.check("default", InstancesPost(name="c1", source=NOTHING))
+    await machine.execute("UPDATE profiles_devices_config SET value = 'other' WHERE key = 'pool'")
+    with pytest.raises(BadRequestError, match="has changed meanwhile"):
+        await creator.create(checked, ignore)
+    assert not machine.exists("c1")
+
+
+async def test_a_volume_in_use_stays_in_its_project(machine):
+    """Its copy stayed there though the move was refused; with another name, the disk was left without a volume."""
+    life = machine.volumes.life
+    await limit(machine, 7, features__storage__volumes="true")
+    await life.create("local", "default", VolumesPost(name="v", config={"size": "1MiB"}))
+    disk = {"type": "disk", "pool": "local", "source": "v", "path": "/v"}
+    await machine.create("c1", source=NOTHING, devices={**root("1MiB"), "v": disk})
+    for name in "vw":
+        with pytest.raises(BadRequestError, match="still in use"):
+            await machine.volumes.copies.move(at("v"), VolumePost(name=name, project="p"), ignore)
+    assert [one.project for one in volume_queries.volumes(machine.database, type_="custom")] == ["default"]
+
+
+async def test_who_borrows_volumes_sees_none_of_the_lenders_instances(machine):
+    await machine.volumes.life.create("local", "default", VolumesPost(name="v", config={"size": "1MiB"}))
+    disk, creator = {"type": "disk", "pool": "local", "source": "v", "path": "/v"}, machine.instances.creator
+    for project, name in (("default", "theirs"), ("p", "ours")):
+        post = InstancesPost(name=name, source=NOTHING, devices={**root("1MiB"), "v": disk})
+        await creator.create(creator.check(project, post), ignore)
+    with pytest.raises(NotFoundError):
+        machine.volumes.life.get(at("theirs", "p", "container"))
+    borrower = Caller("tls", "t", "", projects=frozenset("p"), trusted=True)
+    assert shared_with(borrower, machine.volumes.life.get(at("v", "p"))).used_by == ["/1.0/instances/ours?project=p"]
+    assert [one.name for one in await machine.volumes.life.all_of("local", "p")] == ["ours", "v"]

@@ -17,7 +17,7 @@ HIDDEN_PREFIX: Final = config_keys.HIDDEN_PREFIX
 #: The size that a root disk still has, while a profile already gives it another one ("0": no limit).
 DISK_SIZE: Final = f"{HIDDEN_PREFIX}disk_size"
 #: By limit: how much of it a running instance can still use, whatever it is configured with by now.
-HELD: Final = {key: f"{HIDDEN_PREFIX}held.{key}" for key in ("limits.cpu", "limits.memory")}
+HELD: Final = {key: f"{HIDDEN_PREFIX}held.{key}" for key in ("limits.cpu", "limits.memory", "limits.processes")}
 SAVED: Final = f"{HIDDEN_PREFIX}saved"  #: a virtual machine was stopped with what it had in its memory
 
 

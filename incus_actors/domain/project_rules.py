@@ -123,6 +123,8 @@ def check_restrictions(name: str, project: Config, subject: Subject) -> None:
         problem = _device_problem(project, device)
         if not problem and subject.type == "profile":
             problem = _address_problem(name, project, device)
+        if not problem and subject.type == "virtual-machine":
+            problem = _share_problem(project, device)
         if problem:
             raise MemberError(
                 f'Invalid device "{device_name}" on {_noun(subject)} "{subject.name}" of project "{name}": {problem}'
@@ -284,6 +286,20 @@ def _disk_problem(project: Config, device: Mapping[str, str]) -> str:
     source = device.get("source", "")
     if disk_root(project, source) is None or ".." in source.split("/"):
         return f'Disk source path "{source}" not allowed'
+    if is_true(device.get("shift")) and disk_root(project, source):  # root of the container would be the host's there
+        return 'The "shift" property cannot be used with a restricted source path'
+    return ""
+
+
+def _share_problem(project: Config, device: Mapping[str, str]) -> str:
+    """Root of a virtual machine is the host's in a directory that it is given: he reads all, and makes programs that are set-uid."""
+    is_directory = device.get("type") == "disk" and device.get("path") and not device.get("pool")
+    if (
+        is_directory
+        and disk_root(project, device.get("source", ""))
+        and project.get("restricted.virtual-machines.lowlevel") != "allow"
+    ):
+        return "A restricted source path can't be shared with a virtual machine: it needs restricted.virtual-machines.lowlevel=allow"
     return ""
 
 

@@ -60,6 +60,21 @@ def test_a_restricted_project_forbids_config(key, value, text):
         rules.check_restrictions("p", {"restricted": "true"}, subject)
 
 
+def test_nobody_is_the_hosts_root_in_a_directory_that_a_project_was_given():
+    anywhere = {"restricted": "true", "restricted.devices.disk": "allow"}
+    project = {**anywhere, "restricted.devices.disk.paths": "/srv"}
+    disk = {"type": "disk", "source": "/srv/a", "path": "/a"}
+    shifted, machine = (
+        one(devices={"d": {**disk, "shift": "1"}}),
+        rules.Subject("v", "virtual-machine", {}, {"d": disk}),
+    )
+    for subject in (shifted, machine):
+        rules.check_restrictions("p", anywhere, subject)
+        with pytest.raises(MemberError, match="restricted source path"):
+            rules.check_restrictions("p", project, subject)
+    rules.check_restrictions("p", {**project, "restricted.virtual-machines.lowlevel": "allow"}, machine)
+
+
 def test_a_container_that_must_be_isolated_says_so():
     project = {"restricted": "true", "restricted.containers.privilege": "isolated"}
     with pytest.raises(MemberError, match="Non-isolated containers are forbidden"):

@@ -19,6 +19,7 @@ from incus_actors.errors import BadRequestError, MemberError
 from incus_actors.state.queries import instances, projects
 from incus_actors.state.queries.instances import InstanceRecord
 
+_KEPT: Final = (("virtual-machine", "limits.memory"), ("container", "limits.processes"))
 AUTORESTARTS: Final = 10  #: boot.autorestart: so many within AUTORESTARTS_S
 AUTORESTARTS_S: Final = 60.0
 
@@ -56,7 +57,8 @@ def check_allowed(host: Host, record: InstanceRecord) -> None:
 def held_keys(host: Host, record: InstanceRecord, *, starting: bool = False) -> dict[str, str | None]:
     """Return the keys to be set that say what an instance can use, now that it has stopped or was given the limits of `record`.
 
-    Its project counts that (services/projects/guard.py). A machine gives memory back only if it likes, and can take it again.
+    Its project counts that (services/projects/guard.py). A machine gives memory back only if it likes, and can take it again; a container
+    keeps its processes.
     """
     database = host.database()
     project, noted = projects.project(database, record.project), instances.volatile(database, record.id)
@@ -65,7 +67,7 @@ def held_keys(host: Host, record: InstanceRecord, *, starting: bool = False) -> 
     for key, hidden in HELD.items():
         counted = runs and project is not None and project.config.get(key)
         value = record.expanded_config.get(key, "") if counted else ""
-        if value and not starting and (record.type, key) == ("virtual-machine", "limits.memory"):
+        if value and not starting and (record.type, key) in _KEPT:
             value = larger(key, value, noted.get(hidden, ""))
         if value != noted.get(hidden, ""):
             found[hidden] = value or None

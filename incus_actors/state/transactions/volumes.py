@@ -110,17 +110,23 @@ class Renaming(Struct, frozen=True):
     profile_ids: tuple[int, ...] = ()
 
 
+def _names(source: str) -> str:
+    """Return the condition that a disk's `source` is the volume of the next parameter, or a path in it."""
+    return f"instr({source} || '/', ? || '/') = 1"
+
+
 def rename(step: Renaming) -> Transaction:
     """The new name, in rows and devices. Conflict "gone"; a taken name is a UNIQUE error."""
     statements = [Statement("UPDATE storage_volumes SET name = ? WHERE id = ?", (step.new, step.volume_id))]
     for owner, ids in (("instance", step.instance_ids), ("profile", step.profile_ids)):
         statements += [
             Statement(
-                f"UPDATE {owner}s_devices_config SET value = ? WHERE key = 'source' AND value = ?"
+                f"UPDATE {owner}s_devices_config SET value = ? || substr(value, length(?) + 1)"
+                f" WHERE key = 'source' AND {_names('value')}"
                 f" AND {owner}_device_id IN (SELECT d.id FROM {owner}s_devices d JOIN {owner}s_devices_config c"
                 f" ON c.{owner}_device_id = d.id AND c.key = 'pool' AND c.value = ?"
                 f" WHERE d.{owner}_id = ? AND d.type = 2)",
-                (step.new, step.old, step.pool, owner_id),
+                (step.new, step.old, step.old, step.pool, owner_id),
             )
             for owner_id in ids
         ]
@@ -134,7 +140,7 @@ def repoint(step: Renaming, pool: str) -> Transaction:
         device = (
             f"SELECT d.id FROM {owner}s_devices d"
             f" JOIN {owner}s_devices_config c ON c.{owner}_device_id = d.id AND c.key = 'pool' AND c.value = ?"
-            f" JOIN {owner}s_devices_config e ON e.{owner}_device_id = d.id AND e.key = 'source' AND e.value = ?"
+            f" JOIN {owner}s_devices_config e ON e.{owner}_device_id = d.id AND e.key = 'source' AND {_names('e.value')}"
             f" WHERE d.{owner}_id = ? AND d.type = 2"
         )
         for owner_id in ids:
@@ -142,9 +148,10 @@ def repoint(step: Renaming, pool: str) -> Transaction:
             # One statement for both keys: after the first of two, the devices would not be found any more.
             statements.append(
                 Statement(
-                    f"UPDATE {owner}s_devices_config SET value = CASE key WHEN 'pool' THEN ? ELSE ? END"
+                    f"UPDATE {owner}s_devices_config SET value = CASE key WHEN 'pool' THEN ?"
+                    " ELSE ? || substr(value, length(?) + 1) END"
                     f" WHERE key IN ('pool', 'source') AND {owner}_device_id IN ({device})",
-                    (pool, step.new, *both),
+                    (pool, step.new, step.old, *both),
                 )
             )
     return Transaction(tuple(statements), topics=(*TOPICS, "instances", "profiles"))

@@ -128,6 +128,18 @@ async def test_a_volume_in_use_stays_in_its_project(machine):
     assert [one.project for one in volume_queries.volumes(machine.database, type_="custom")] == ["default"]
 
 
+async def test_a_disk_that_is_a_path_in_a_volume_follows_it(machine):
+    life = machine.volumes.life
+    for name in ("v", "vv"):
+        await life.create("local", "default", VolumesPost(name=name, config={"size": "1MiB"}))
+    disks = {one: {"type": "disk", "pool": "local", "source": f"{one}/a", "path": f"/{one}"} for one in ("v", "vv")}
+    await machine.create("c1", source=NOTHING, devices={**root("1MiB"), **disks})
+    await life.rename(at("v"), VolumePost(name="w"))
+    await machine.volumes.copies.move(at("w"), VolumePost(name="moved"), ignore)
+    devices = queries.find(machine.database, "default", "c1").devices
+    assert [devices[one]["source"] for one in disks] == ["moved/a", "vv/a"]
+
+
 async def test_who_borrows_volumes_sees_none_of_the_lenders_instances(machine):
     await machine.volumes.life.create("local", "default", VolumesPost(name="v", config={"size": "1MiB"}))
     disk, creator = {"type": "disk", "pool": "local", "source": "v", "path": "/v"}, machine.instances.creator

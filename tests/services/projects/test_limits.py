@@ -12,7 +12,13 @@ from incus_actors.domain.instances import ProfileLayer
 from incus_actors.drivers.base import DriverError, RunStatus
 from incus_actors.drivers.instances import InstanceDrivers
 from incus_actors.errors import ApiError, MemberError
-from incus_actors.model.instances import InstancePatch, InstancePost, InstanceSnapshotsPost, InstanceSource
+from incus_actors.model.instances import (
+    InstancePatch,
+    InstancePost,
+    InstanceSnapshotsPost,
+    InstanceSource,
+    InstanceStatePut,
+)
 from incus_actors.model.transaction import joined
 from incus_actors.model.volumes import VolumePut, VolumesPost
 from incus_actors.services.projects import guard
@@ -186,6 +192,21 @@ async def test_a_machine_counts_with_the_memory_that_it_began_with(machine) -> N
         assert "Reached maximum aggregate" in (await api("PATCH", "/1.0/instances/c1", more))[1]
         assert (await api("PUT", "/1.0/instances/c2/state", {"action": "stop", "force": True}))[0] == 200
         assert (await api("PATCH", "/1.0/instances/c1", more))[0] == 200
+
+
+async def test_a_container_counts_with_the_processes_that_it_may_still_have(machine) -> None:
+    """A lower limit ends none of them."""
+    life = machine.instances.life
+    for name in NAMES:
+        await life.patch("default", name, InstancePatch(config={"limits.processes": "10"}))
+    await limit(machine, limits__processes="40")
+    await life.change_state("default", "c2", InstanceStatePut(action="start"))
+    await life.patch("default", "c2", InstancePatch(config={"limits.processes": "1"}))
+    more = InstancePatch(config={"limits.processes": "19"})
+    with pytest.raises(MemberError, match="Reached maximum aggregate"):
+        await life.patch("default", "c1", more)
+    await life.change_state("default", "c2", InstanceStatePut(action="stop", force=True))
+    await life.patch("default", "c1", more)
 
 
 async def test_a_restart_begins_with_the_profiles_of_that_moment(machine) -> None:

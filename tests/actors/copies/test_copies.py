@@ -291,13 +291,13 @@ async def test_what_has_grown_on_its_way_is_not_taken_from_a_tenant(tmp_path: Pa
             await moves.move(moves.to_member(1, there), ignore)
         await owner.create("copied", config={"user.actors.ha": "copy"}, devices=root, start=True)
         await until(lambda: weighed and weighed[0] not in generations_of(other))
-        assert not protections[0].sender.confirmed()
+        assert not protections[0].sender.standings().confirmed()
 
         held[0], kept[0] = 64 << 20, 2 << 30
         with pytest.raises(MemberError, match="still take more space"):
             await moves.move(moves.to_member(1, there), ignore)
         kept[0] = 0
         await moves.move(moves.to_member(1, there), ignore)
-        await until(protections[0].sender.confirmed)
+        await until(lambda: protections[0].sender.standings().confirmed())
         for protection in protections:
             protection.close()

@@ -49,8 +49,6 @@ def previous(tmp_path_factory: pytest.TempPathFactory) -> dict[str, str]:
 def old_cluster(previous: dict[str, str]) -> Iterator[LabCluster]:
     """Four servers of the previous release, three of them one cluster."""
     lab = LabCluster.in_namespaces(4, prefix="upg", environment=dict(previous))
-    for member in lab.members:
-        member.by_itself = True
     try:
         lab.form(joiners=2)
         spare = lab.members.pop()
@@ -81,7 +79,7 @@ class Writer:
 
     def _run(self) -> None:
         number = 0
-        while not self._stopping.wait(0.02):
+        while not self._stopping.wait(0.1):  # each write reads all keys before it
             number += 1
             member = self.members[number % len(self.members)]
             key = f"user.write-{number}"
@@ -142,7 +140,8 @@ def test_members_are_upgraded_one_by_one_while_the_cluster_works(
         assert [raft(member)["feature_level"] for member in members] == [PREVIOUS_LEVEL] * 3
         replace(first, {})
         wait_for(lambda: [raft(m)["feature_level"] for m in members] == [SUPPORTED] * 3, "the new level")
-        time.sleep(1)
+        before = len(writer.acknowledged)
+        wait_for(lambda: len(writer.acknowledged) > max(100, before + 10), "writes at the new level")
     assert len(writer.acknowledged) > 100
     missing = writer.acknowledged - first.client.get("/1.0")["config"].keys()
     assert not missing, f"acknowledged and lost: {sorted(missing)[:5]}"

@@ -2,9 +2,11 @@
 
 from __future__ import annotations
 
+import gc
 import os
 import shutil
 import tempfile
+from collections.abc import Generator
 from functools import cache
 from pathlib import Path
 
@@ -17,6 +19,11 @@ from incus_actors.testing.lab.loaded import Loader
 
 MEMORY_BYTES = 4 << 30
 processes.loader = Loader()  # of a thousand daemons only few are there to show how one starts
+os.environ.setdefault(
+    "GOGC", "400"
+)  # the stock client, started thousands of times, spends a quarter of a start collecting
+#: Real tests run in the order of their files, but these first: whoever began one of them last would keep all others waiting
+_LONG = ("test_live_migration.py", "zfs/test_driver.py", "test_machines.py", "qemu/test_driver.py", "test_chaos.py")
 _FEW = ("real", "alone")  #: marks that most tests don't have
 _FAILED = pytest.StashKey[bool]()
 
@@ -52,12 +59,27 @@ def pytest_ignore_collect(collection_path: Path, config: pytest.Config) -> bool 
     return True if few and not _says(collection_path, first) else None
 
 
+@pytest.hookimpl(wrapper=True)
+def pytest_collection() -> Generator[None, object, object]:
+    """A thousand modules and their tests stay to the end: looking for garbage among them took an eighth of all tests' time."""
+    gc.disable()
+    try:
+        return (yield)
+    finally:
+        gc.collect()
+        gc.freeze()
+        gc.set_threshold(5_000)
+        gc.enable()
+
+
 def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item]) -> None:
     """Tests marked `real` need root. Whoever has such a mark says so where `pytest_ignore_collect` looks, or would never run."""
     for item in items:
         for mark in _FEW:
             if item.get_closest_marker(mark) and not _says(item.path, mark):
                 raise pytest.UsageError(f"{item.path} has tests marked {mark}, and doesn't say pytest.mark.{mark}")
+    if config.option.markexpr.startswith("real"):
+        items.sort(key=lambda item: not str(item.path).endswith(_LONG))
     if os.geteuid() == 0:
         return
     skip = pytest.mark.skip(reason="starts containers or network namespaces: run as root")

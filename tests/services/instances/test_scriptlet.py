@@ -7,7 +7,7 @@ from typing import Any
 import pytest
 from instance_kit import Machine, machines
 
-from incus_actors.drivers.scriptlets import KEY
+from incus_actors.domain.placement import SCRIPTLET_KEY
 from incus_actors.errors import MemberError, NotFoundError
 from incus_actors.model.cluster import ClusterMember
 from incus_actors.model.instances import InstanceSource, InstancesPost
@@ -51,8 +51,10 @@ async def place(tmp_path):
         first.instances.placer.scriptlet = PlacementScriptlet(first.host, members, members)
 
         async def ask(body: str, target: str = "") -> list[int]:
-            await first.execute("DELETE FROM config WHERE key = ?", KEY, topic="config")
-            await first.execute("INSERT INTO config (key, value) VALUES (?, ?)", KEY, HEAD + body, topic="config")
+            await first.execute("DELETE FROM config WHERE key = ?", SCRIPTLET_KEY, topic="config")
+            await first.execute(
+                "INSERT INTO config (key, value) VALUES (?, ?)", SCRIPTLET_KEY, HEAD + body, topic="config"
+            )
             post = InstancesPost(
                 name="c1",
                 source=InstanceSource(type="image", alias="tiny"),

@@ -23,7 +23,13 @@ os.environ.setdefault(
     "GOGC", "400"
 )  # the stock client, started thousands of times, spends a quarter of a start collecting
 #: Real tests run in the order of their files, but these first: whoever began one of them last would keep all others waiting
-_LONG = ("test_live_migration.py", "zfs/test_driver.py", "test_machines.py", "qemu/test_driver.py", "test_chaos.py")
+_LONG = (
+    "tests/acceptance/instances/test_live_migration.py",
+    "tests/drivers/storage/zfs/test_driver.py",
+    "tests/acceptance/instances/test_machines.py",
+    "tests/drivers/qemu/test_driver.py",
+    "tests/acceptance/cluster/test_chaos.py",
+)
 _FEW = ("real", "alone")  #: marks that most tests don't have
 _FAILED = pytest.StashKey[bool]()
 

@@ -135,6 +135,8 @@ class ProposalBook(Struct):
                 self._bundle.append(message)
         elif pending.kind in DATA and not pending.sends and disks_are_full(node):
             self._end(proposal_id, "disk_full")
+        elif pending.retry_at_ms <= node.now:  # nobody leads: a time in the past would have us woken every millisecond
+            self._try_later(pending)
 
     def _end(self, proposal_id: bytes, status: str, index: Index = 0, result: object = None) -> None:
         ended = self.pending.pop(proposal_id, None)

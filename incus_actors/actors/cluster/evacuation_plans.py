@@ -60,6 +60,7 @@ TARGETS: Final = 3  #: so many members are tried for one instance
 
 
 Choose = Callable[[InstanceRecord, Sequence[int]], Awaitable[int | None]]
+Place = tuple[int, int]  #: the member that has an instance, and in which epoch
 
 
 async def _no_choice(_record: InstanceRecord, _members: Sequence[int]) -> None:
@@ -226,9 +227,9 @@ class EvacuationPlans:
     ) -> list[str]:
         """Handle everyone who waits, those of one priority together, until nobody new does. Return why some could not be.
 
-        Who has gone and is here again, because nobody began it where it went, has another turn.
+        Who has gone and is here again, because nobody began it where it went, has another turn, also if it was back before the next look.
         """
-        seen: dict[int, list[int]] = {}  #: instance → where it was at each of its turns
+        seen: dict[int, list[Place]] = {}  #: instance → where it was at each of its turns
         failures: list[str] = []
 
         async def one(record: InstanceRecord) -> None:
@@ -243,16 +244,21 @@ class EvacuationPlans:
 
         while self.is_ours(work):
             await self._host.certain()  # others' machines may have written what this one has not applied yet
-            todo = {record.id: record for record in waiting() if _has_turn(record, seen.get(record.id, []))}
+            places = {record.id: (record, self._place(record)) for record in waiting()}
+            todo = {one: record for one, (record, place) in places.items() if _has_turn(place, seen.get(one, []))}
             if not todo:
                 break
             volumes = AttachedVolumes(self._host.database())
             together = in_turn(evacuee(self._host, record, order, volumes) for record in todo.values())[0]
             records = [todo[each.instance_id] for each in together]
             for record in records:
-                seen.setdefault(record.id, []).append(record.node_id)
+                seen.setdefault(record.id, []).append(places[record.id][1])
             await asyncio.gather(*(one(record) for record in records))
         return failures
+
+    def _place(self, record: InstanceRecord) -> Place:
+        standing = leases.standing(self._host.database(), record.id)
+        return record.node_id, 0 if standing is None else standing.epoch
 
     async def _move(self, work: Work, record: InstanceRecord, target: int, *, origin: str = "") -> None:
         one = evacuee(self._host, record)
@@ -361,8 +367,8 @@ def _ran(record: InstanceRecord) -> bool:
     return record.config.get("volatile.last_state.power") == "RUNNING"
 
 
-def _has_turn(record: InstanceRecord, members: Sequence[int]) -> bool:
-    return members[-1:] != [record.node_id] and len(members) < TURNS
+def _has_turn(place: Place, before: Sequence[Place]) -> bool:
+    return before[-1:] != [place] and len(before) < TURNS
 
 
 def _from(record: InstanceRecord, member: str) -> bool:

@@ -40,6 +40,7 @@ class TransportActor(Actor):
         self._linked = linked
         self._consensus = consensus
         self._lane: BulkLane | None = None
+        self._up: set[int] = set()
         self._unsubscribe: Callable[[], None] | None = None
 
     async def started(self) -> None:
@@ -91,13 +92,16 @@ class TransportActor(Actor):
         self.context.system.remoting.receive(member, frame)
 
     def on_link_up(self, member: int) -> None:
-        """See BulkListener."""
-        self.context.system.remoting.link_remade(member)
+        """See BulkListener. Questions or answers may have been lost with a link that was made anew: some would be waited for for a day."""
+        remoting = self.context.system.remoting
+        (remoting.member_down if member in self._up else remoting.link_remade)(member)
+        self._up.add(member)
         self._linked(member)
 
     def on_link_down(self, member: int, evidence: str) -> None:
         """See BulkListener."""
         log.info("member %d can't be reached by actors (%s)", member, evidence)
+        self._up.discard(member)
         self.context.system.remoting.member_down(member)
 
 

@@ -29,6 +29,7 @@ from incus_actors.state.queries.instances import InstanceRecord
 FRESH_MS: Final = 1500  #: what has changed in so short a time is little
 PASSES_MAX: Final = 5  #: who writes all the time would never leave
 PATIENCE_S: Final = 15.0  #: with a copy that is not on its way
+HEARD_S: Final = 3.0  #: each member is asked within a second or two
 LOOK_S: Final = 0.1
 UNPLACED: Final = 'see "user.actors.ha.targets", and whether it has the storage pool'
 
@@ -71,15 +72,28 @@ class Handover:
         """See Copies."""
         if AttachedVolumes(self._host.database()).of(record).volumes:
             await self._followed(record, member)
+        else:
+            await self._heard(record, member)
         async with self._sender.leaving(record.id, member) as kept:
             return kept is not None and await self._catches_up(kept, member) and await self._last(kept, member, stop)
 
+    async def _heard(self, record: InstanceRecord, member: int) -> None:
+        """Return when it is known how far a member's copy is, or why it isn't. An instance that has only just come from there could not go back in any other
+        way: its old volume is there until that member is asked."""
+        until_s = time.monotonic() + HEARD_S
+        while self._said(record, member, "") == (-1, "") and time.monotonic() < until_s:  # noqa: ASYNC110
+            await asyncio.sleep(LOOK_S)
+
+    def _said(self, record: InstanceRecord, member: int, unplaced: str) -> tuple[object, ...]:
+        """Return the age of a member's copy in ms or -1, and what keeps it from following."""
+        rows = self._sender.standings().report()
+        return next((tuple(row[2:]) for row in rows if row[:2] == [record.id, member]), (-1, unplaced))
+
     async def _followed(self, record: InstanceRecord, member: int) -> None:
         """Return when a member has a copy: the leader places one where an instance is to move. Raises MemberError if none comes."""
-        fine_s, wanted = time.monotonic(), [record.id, member]
+        fine_s = time.monotonic()
         while True:
-            rows = self._sender.standings().report()
-            age_ms, problem = next((row[2:] for row in rows if row[:2] == wanted), (-1, UNPLACED))
+            age_ms, problem = self._said(record, member, UNPLACED)
             if age_ms != -1 and member in leases.followers(self._host.database(), record.id):
                 return
             if not problem and age_ms == -1:  # it is on its way; the sender has a problem when that stands still

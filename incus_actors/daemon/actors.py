@@ -52,7 +52,7 @@ from incus_actors.actors.runtime.actor import ChildSpec
 from incus_actors.actors.storage.storage import StorageActor
 from incus_actors.daemon.shared import Shared
 from incus_actors.domain.leases.concerns import Concern
-from incus_actors.domain.leases.rates import differing
+from incus_actors.domain.leases.rates import Comparison
 from incus_actors.domain.placement import Candidate
 from incus_actors.drivers.networks.neighbours import forget_unresolved
 from incus_actors.drivers.networks.netlink import in_thread
@@ -164,7 +164,8 @@ def _protected(shared: Shared, host: Host, warnings: WarningService, volumes: Me
     host.leases = keeper = LeaseKeeper(host, shared.actors, shared.drivers.lease_groups, copies)
     host.exposed_s = lambda: sender.standings().exposed_s()
     host.stuck_copies = lambda: sender.standings().stuck()
-    keeper.clocks = lambda: differing(shared.heartbeats.clock_rates(), shared.consensus.status().leader)
+    clocks = Comparison()
+    keeper.clocks = lambda: clocks.differing(shared.heartbeats.clock_rates(), shared.consensus.status().leader)
 
     keeper.reconnect = lambda: shared.lanes.reconnect(lambda hosts: in_thread(lambda: forget_unresolved(hosts)))
 

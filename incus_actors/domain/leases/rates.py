@@ -47,6 +47,17 @@ class Rate(Struct):
         return min(whole, usual, key=abs) if whole * usual > 0 else 0.0
 
 
+class Comparison(Struct):
+    """Ours with all others. Who is cut off knows no leader, and must not take its clock for right: it would bind what runs, and freeze it."""
+
+    _leader: int = 0
+
+    def differing(self, off: Mapping[int, float], leader: int) -> list[int]:
+        """As `differing`; while nobody leads (0), by whoever did last."""
+        self._leader = leader or self._leader
+        return differing(off, self._leader)
+
+
 def differing(off: Mapping[int, float], leader: int) -> list[int]:
     """Return the members by whose clocks ours is wrong: the leader, who counts our silence, or more than half of all."""
     apart = sorted(member for member, rate in off.items() if abs(rate) > MOST)

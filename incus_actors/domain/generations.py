@@ -8,6 +8,7 @@ from __future__ import annotations
 
 from collections.abc import Collection, Iterable, Mapping, Sequence
 from hashlib import sha256
+from itertools import combinations
 from typing import Final
 
 from msgspec import Struct, field
@@ -231,12 +232,11 @@ class Chain(Struct, eq=False):
         return "" if follower is None or follower.whole else follower.newest
 
     def _wanted(self) -> set[str]:
-        known = [follower for follower in self.followers.values() if follower.has]
         wanted = {self.last, *self.snapshots.values()}
         for follower in self.followers.values():
             wanted |= {follower.newest, *(name for part in follower.sending for name in (part.name, part.before))}
-        if known:
-            wanted.add(newest(frozenset.intersection(*(follower.has for follower in known))))
+        # Of each two: one that has just got its first copy has nothing in common with one that is away
+        wanted |= {newest(one.has & other.has) for one, other in combinations(self.followers.values(), 2)}
         if not all(follower.heard for follower in self.followers.values()):
             wanted |= self._found
         return wanted - {""}

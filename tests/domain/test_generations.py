@@ -243,3 +243,13 @@ def test_a_snapshot_that_is_gone_is_not_waited_for() -> None:
 )
 def test_a_copy_that_has_less_than_it_has_confirmed(confirmed: str, there: str, forgotten: bool) -> None:
     assert is_forgotten(confirmed, there) == forgotten
+
+
+def test_a_first_copy_does_not_cost_two_others_what_they_have_in_common() -> None:
+    """Only what all of them had was kept, and these three have nothing."""
+    old, away, new = (f"1-a@0.{number}-x" for number in (1, 2, 3))
+    chain = Chain("1-a", 0, "x", {old, away, new})
+    chain.assign({2: ("current", ""), 3: ("kept", ""), 4: ("seeding", "")})
+    for member, names in {2: [old, new], 3: [old, away], 4: [new]}.items():
+        chain.told(member, names)
+    assert chain.kept_by(2) == [old, new]

@@ -58,6 +58,13 @@ LEASES = (
     ),
     broken(
         "L4",
+        "a proof counts from the newest question",
+        16,
+        (f"{DAEMON}.ask", "world.requests += 1", "world.requests += 1\n    self.newest = asked"),
+        (f"{DAEMON}.ask", "end.index, asked)", "end.index, self.newest)"),
+    ),
+    broken(
+        "L4",
         "a proof counts before its index is applied",
         4,
         (f"{HOLDER}.observe", "if proof[1] <= applied]", "if proof]"),
@@ -123,6 +130,13 @@ LEASES = (
         ),
     ),
     broken(
+        "L9",
+        "a question is noted when it is answered",
+        2,
+        ("contact.Contacts.ask", "self.asked_ms[member] = self.node.now", "pass"),
+        ("contact.Contacts._grant", "node = self.node", "node = self.node\n    self.asked_ms[member] = node.now"),
+    ),
+    broken(
         "L10",
         "a new leader doesn't wait",
         16,
@@ -152,10 +166,9 @@ LEASES = (
     ),
     broken(
         "L11",
-        "who is back is barred no more before that is applied, and decisions don't name the count of losses",
+        "who is back is barred no more before that is applied",
         1,
         (f"{PLANNER}._about", "if known.losses > barred.losses:", "if asked is not None and asked.again:"),
-        (f"{ROWS}_lost_is", 'sql = "SELECT lost, losses FROM', 'lost, losses = 1, 1\n    sql = "SELECT 1, 1 FROM'),
     ),
     broken(
         "L13",

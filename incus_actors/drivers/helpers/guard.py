@@ -128,6 +128,16 @@ class Network:
 # --- the groups ---------------------------------------------------------------------------------------------
 
 
+def set_frozen(group: str, freeze: bool) -> None:
+    """Freeze or thaw a group, by its file. Raises OSError."""
+    words = ("FROZEN", "THAWED") if group.endswith("freezer.state") else ("1", "0")
+    descriptor = os.open(group, os.O_WRONLY | os.O_CLOEXEC)
+    try:
+        os.write(descriptor, words[not freeze].encode())
+    finally:
+        os.close(descriptor)
+
+
 class Guard:
     """What it was told, and the files that it writes."""
 
@@ -145,13 +155,8 @@ class Guard:
         """Freeze and thaw what is due; return what could not be done. It is tried again."""
         problems = {}
         for group, freeze in self.lines.due(*now()):
-            words = ("FROZEN", "THAWED") if group.endswith("freezer.state") else ("1", "0")
             try:
-                descriptor = os.open(group, os.O_WRONLY | os.O_CLOEXEC)
-                try:
-                    os.write(descriptor, words[not freeze].encode())
-                finally:
-                    os.close(descriptor)
+                set_frozen(group, freeze)
             except OSError as error:
                 problems[group] = os.strerror(error.errno or 0)
                 if error.errno in (errno.ENOENT, errno.ENODEV):

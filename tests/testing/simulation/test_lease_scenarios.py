@@ -15,6 +15,7 @@ from incus_actors.consensus.core.types import EntryKind
 from incus_actors.domain.leases.holder import LIMIT_MS
 from incus_actors.domain.leases.leases import LEASE_MS
 from incus_actors.domain.leases.settings import BOOT_GRACE_MS, LINGER_MS
+from incus_actors.model.transaction import Transaction
 from incus_actors.state.codec import encode_transaction
 from incus_actors.state.transactions import leases as transactions
 from incus_actors.testing.simulation.leases.book import NOW
@@ -337,6 +338,23 @@ def test_30_a_member_that_was_lost_comes_back_as_the_leader(scene: Scene) -> Non
     scene.until(lambda: not scene.is_lost(scene.owner), 2)
 
 
+def arrives_late(scene: Scene, transaction: Transaction) -> None:
+    """Return when it is applied, or refused."""
+    last = scene.world.book.last
+    scene.world.propose(scene.leader, EntryKind.SQL, encode_transaction(transaction), "late")
+    scene.until(lambda: scene.world.book.last > last, 1)
+    scene.wait(0.1)
+
+
+def test_30_a_decision_of_the_leader_arrives_when_the_owner_is_back(scene: Scene) -> None:
+    owner, instance = scene.owner, min(scene.its)
+    assert scene.leader.core is not None
+    term = scene.leader.core.term
+    arrives_late(scene, transactions.take_back(owner.id, 0, term))
+    arrives_late(scene, transactions.give_of_lost(instance, owner.id, scene.third.id, 0, 0, term))
+    assert scene.runs(owner) == scene.its
+
+
 @pytest.mark.parametrize("fault", ["dies before", "dies after", "sleeps after"], ids=["32 before", "32 after", "33"])
 def test_32_and_33_the_new_owner_fails_around_its_beginning(scenes: Callable[..., Scene], fault: str) -> None:
     """What has begun and has no current copy yet waits for its member."""
@@ -370,7 +388,7 @@ def test_34_an_instance_is_restarted_while_a_promise_is_undecided(scene: Scene) 
 
 
 def test_35_a_promise_of_a_daemon_that_has_died_arrives_five_seconds_later(scene: Scene) -> None:
-    """Its successor has freed the instance by then."""
+    """Its successor has freed the instance by then. The token of the dead one comes once more, too."""
     world, instance, owner = scene.world, min(scene.its), scene.owner
     unbound(scene)
     token = world.book.states[-1].member(owner.id).token
@@ -378,11 +396,9 @@ def test_35_a_promise_of_a_daemon_that_has_died_arrives_five_seconds_later(scene
     owner.start()
     scene.wait(5)
     assert owner.line_of(instance) is None
-    late = transactions.make_current(instance, owner.id, 0, token, scene.third.id, NOW)
-    last = world.book.last
-    world.propose(scene.leader, EntryKind.SQL, encode_transaction(late), "late")
-    scene.until(lambda: world.book.last > last, 1)
-    scene.wait(0.1)
+    owner.hung_until_us = 10**12
+    arrives_late(scene, transactions.exchange_token(owner.id, "", token, LEASE_MS))
+    arrives_late(scene, transactions.make_current(instance, owner.id, 0, token, scene.third.id, NOW))
     assert not world.book.states[-1].instances[instance].current
 
 

@@ -1,12 +1,13 @@
 """Members with instances under leases, in all kinds of trouble: no instance ever runs twice, and all run in the end.
 
-`python -m incus_actors.testing.simulation.leases.runner 1 1000` runs more seeds.
+`python -m incus_actors.testing.simulation.leases.runner 1 1000` runs more seeds, `… 1000000 1000` more of whole daemons.
 """
 
 from __future__ import annotations
 
 import pytest
 
+from incus_actors.testing.simulation.daemons.nemesis import DAEMONS
 from incus_actors.testing.simulation.leases.runner import run_seed, run_seeds
 from incus_actors.testing.simulation.leases.world import GUARDLESS, RESTLESS, SLOW
 
@@ -23,7 +24,8 @@ def test_everything_holds_while_instances_are_taken_over(first: int) -> None:
 @pytest.mark.alone
 @pytest.mark.timeout(3600)  # three minutes, but it gives way to all other tests
 def test_everything_holds_in_many_seeds() -> None:
-    seeds = [first + number for first in (0, RESTLESS, GUARDLESS, SLOW) for number in range(250)]
+    seeds = [*range(DAEMONS, DAEMONS + 20)]  # each costs as much as three of the others
+    seeds += [first + number for first in (0, RESTLESS, GUARDLESS, SLOW) for number in range(250)]
     found = list(run_seeds(seeds, chaos_ms=CHAOS_MS))
     assert [one for one in found if one.violation] == []
     assert len(found) == len(seeds)
@@ -34,3 +36,9 @@ def test_everything_holds_in_many_seeds() -> None:
 def test_seeds_that_have_found_something(seed: int) -> None:
     """Leases that became shorter and longer again within a moment."""
     assert run_seed(seed).violation == ""
+
+
+def test_whole_daemons_do_the_same_at_the_same_moments_when_a_seed_is_run_again() -> None:
+    first, again = (run_seed(DAEMONS + 20, chaos_ms=3_000) for _ in range(2))
+    assert first == again
+    assert first.digest

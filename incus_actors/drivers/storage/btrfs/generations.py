@@ -76,13 +76,15 @@ class BtrfsGenerations:
             return None
 
     async def tidy(self, pool: PoolSpec) -> list[str]:
-        """At the start of the daemon: remove what did not come whole; return its names."""
+        """At the start of the daemon: remove what did not come whole; return its names. The rest is synced: the last daemon may have
+        died before it could, and whatever is here counts as confirmed as soon as its owner asks (R2)."""
         directory = self._storage.pool_path(pool) / DIRECTORY
         if not await on_pool(directory.is_dir):
             return []
         whole = await in_thread(_complete, directory)
         halves = sorted(entry.name for entry in await listed(directory) if entry.name.partition(PART)[0] not in whole)
         await in_thread(_remove, directory, halves)
+        await in_thread(kernel.settle, directory)
         return halves
 
     async def capture(self, pool: PoolSpec, subjects: Sequence[Subject]) -> Captured:

@@ -1,6 +1,7 @@
 """Runs seeds of leases: `python -m incus_actors.testing.simulation.leases.runner FIRST COUNT`, over all processors.
 
-Owns nothing but the loop; tests and people call it. Must never swallow what a run raises.
+Seeds from 1000000 on are of whole daemons (../daemons/); `--trace` tells what happens, also what they log. Owns nothing but the loop;
+tests and people call it. Must never swallow what a run raises.
 """
 
 from __future__ import annotations
@@ -16,22 +17,27 @@ from multiprocessing import get_context
 from msgspec import Struct
 
 from incus_actors.testing.cluster.safety import ViolationError
+from incus_actors.testing.simulation.daemons.nemesis import DAEMONS, Nemesis, shape_of
+from incus_actors.testing.simulation.daemons.world import World
 from incus_actors.testing.simulation.leases.world import CHAOS_MS, LeaseWorld, draw_lease_plan
 
 CHUNK = 20
 
 
 class Found(Struct, frozen=True):
-    """What one seed gave. `violation`: "" if everything held."""
+    """What one seed gave. `violation`: "" if everything held; `digest`: of all that has happened to whole daemons."""
 
     seed: int
     violation: str
     taken_over: int
     entries: int
+    digest: str = ""
 
 
 def run_seed(seed: int, *, trace: bool = False, chaos_ms: int = CHAOS_MS) -> Found:
-    """Run one seed."""
+    """Run one seed; from DAEMONS on one of whole daemons."""
+    if seed >= DAEMONS:
+        return _run_daemons(seed, trace, chaos_ms)
     world = LeaseWorld(draw_lease_plan(seed, chaos_ms=chaos_ms), trace=trace)
     try:
         world.play()
@@ -43,6 +49,18 @@ def run_seed(seed: int, *, trace: bool = False, chaos_ms: int = CHAOS_MS) -> Fou
             sys.stdout.write("".join(f"{note}\n" for note in world.notes))
         world.close()
     return Found(seed, violation, world.taken_over, world.book.last)
+
+
+def _run_daemons(seed: int, trace: bool, chaos_ms: int) -> Found:
+    world = World(shape_of(seed), seed, trace=trace)
+    try:
+        with world:
+            Nemesis(world).play(chaos_ms / 1000)
+        violation = ""
+    except ViolationError as error:
+        violation = str(error)
+    taken_over = sum(life.taken for lives in world.judge.lives.values() for life in lives)
+    return Found(seed, violation, taken_over, world.judge.index, world.digest.hexdigest())
 
 
 def run_seeds(seeds: Sequence[int], *, chaos_ms: int = CHAOS_MS) -> Iterator[Found]:

@@ -146,6 +146,8 @@ class Chain(Struct, eq=False):
             known = self.followers.get(member)
             if known is None or (state == "seeding" and since != known.placed):
                 self.followers[member] = Follower(since)
+                if state != "seeding":  # as a member that has got a new id: it has some of these
+                    self._found = frozenset(self.own)
             else:
                 known.placed = since
 

@@ -253,3 +253,14 @@ def test_a_first_copy_does_not_cost_two_others_what_they_have_in_common() -> Non
     for member, names in {2: [old, new], 3: [old, away], 4: [new]}.items():
         chain.told(member, names)
     assert chain.kept_by(2) == [old, new]
+
+
+def test_a_member_with_a_new_id_needs_only_a_difference() -> None:
+    """What it had was removed here before it was asked."""
+    chain = Chain("1-a", 0, "x", set())
+    chain.assign({2: ("current", "")})
+    chain.captured(had := chain.next_name(), Moment(0, 0))
+    chain.told(2, [had])
+    chain.assign({4: ("current", "")})
+    chain.captured(chain.next_name(), Moment(0, 0))
+    assert chain.surplus() == []

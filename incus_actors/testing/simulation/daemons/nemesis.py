@@ -9,6 +9,7 @@ from __future__ import annotations
 import random
 from collections.abc import Callable
 
+from incus_actors.domain.leases.concerns import VOTERS
 from incus_actors.domain.leases.settings import KEEP
 from incus_actors.domain.members import MemberState
 from incus_actors.model.transaction import Statement, Transaction
@@ -18,7 +19,13 @@ from incus_actors.testing.simulation.daemons.network import DIAL_S
 from incus_actors.testing.simulation.daemons.world import Shape, World
 
 DAEMONS = 1_000_000  #: the first seed of these runs
-SHAPES = (Shape(3, (1, 2, 2), 1), Shape(3, (1, 2, 2), 2), Shape(3, (2, 2, 3), 1), Shape(4, (2, 2, 3), 2))
+SHAPES = (
+    Shape(3, (1, 2, 2), 1),
+    Shape(3, (1, 2, 2), 2),
+    Shape(4, (2, 2, 3), 2),
+    Shape(4, (2, 2, 3), 1),
+    Shape(3, (2, 2, 3), 0),
+)
 #: The longest pause before something is tried again is a minute; plans that have failed many times wait for longer
 REST_S = 150
 #: kind → (weight, least s, most s)
@@ -26,6 +33,7 @@ FAULTS = {
     "power": (12, 2.0, 8.0),
     "power_all": (1, 2.0, 3.0),
     "kill": (8, 0.1, 6.0),
+    "amnesia": (3, 1.0, 1.0),
     "pause": (4, 0.2, 6.0),
     "isolate": (10, 0.5, 8.0),
     "cut": (5, 0.5, 8.0),
@@ -137,6 +145,18 @@ class Nemesis:
     def _kill(self, machine: Machine) -> Callable[[], object]:
         machine.kill()
         return machine.start
+
+    def _amnesia(self, machine: Machine) -> None:
+        """It loses its database, when all others can give it a new id."""
+        world = self.world
+        if all(world.is_calm(one, 0) for one in world.machines) and not world.network.cuts and self._all_vote():
+            machine.kill()
+            world.wait(self._rng.uniform(0.1, 5))
+            users.rejoin(world, machine, next(one for one in world.machines if one is not machine))
+
+    def _all_vote(self) -> bool:
+        known = [one.daemon.consensus.status().configuration for one in self.world.machines]
+        return all(not one.joint and len(one.voters()) >= VOTERS for one in known)
 
     def _pause(self, machine: Machine) -> Callable[[], object] | None:
         if machine.kernel.guard is None and machine.kernel.containers:

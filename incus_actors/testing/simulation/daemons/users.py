@@ -9,13 +9,13 @@ from collections.abc import Awaitable, Callable
 from typing import Any
 from uuid import uuid4
 
-from incus_actors.actors.cluster.leader import leader_ref
 from incus_actors.actors.cluster.leader_messages import ReplaceMember
 from incus_actors.consensus.core.members.configuration import decode_configuration
 from incus_actors.daemon.parts import Parts
 from incus_actors.model.api_extensions import API_EXTENSIONS
 from incus_actors.model.cluster import ClusterMemberStatePost
 from incus_actors.model.instances import InstanceSnapshotsPost, InstanceStatePut
+from incus_actors.services.cluster.acceptance import ask_leader
 from incus_actors.services.progress import Unwatched
 from incus_actors.state.schema import SCHEMA_VERSION
 from incus_actors.testing.simulation.daemons.founding import NOW, empty_log
@@ -86,7 +86,7 @@ def rejoin(world: World, machine: Machine, through: Machine) -> None:
     """A daemon that was killed has lost its database: another member gets it a new id, as services/cluster/rejoin.py asks, and it starts.
     Raises ApiError."""
     wish = ReplaceMember(machine.name, machine.address, SCHEMA_VERSION, len(API_EXTENSIONS), NOW)
-    found = world.do(through, lambda parts: leader_ref(parts.actors, parts.consensus).ask(wish, deadline_s=25))
+    found = world.do(through, lambda parts: ask_leader(parts.actors, parts.consensus, wish, deadline_s=25, pause_s=0.2))
     machine.exchange_database(empty_log(found.member_id, decode_configuration(found.configuration)))
     machine.start()
 

@@ -73,7 +73,8 @@ class _Parameters(web.DynamicResource):
 
     @cached_property
     def _pattern(self) -> re.Pattern[str]:  # type: ignore[override]
-        return web.DynamicResource(self._orig_path).get_info()["pattern"]
+        # By itself a parameter matches no braces, which names may have: such things could never be removed.
+        return web.DynamicResource(re.sub(r"{(\w+)}", r"{\1:[^/]+}", self._orig_path)).get_info()["pattern"]
 
 
 def collect_routes() -> list[RouteSpec]:

@@ -174,6 +174,8 @@ class InstanceMoveService:
         subject = Subject(post.name or record.name, record.type, rules.expand_config(layers, config), expanded)
         if other_project and not post.instance_only:
             self._host.check([may_take_snapshots(record.id, queries.project_id(database, project) or 0)])
+        if other_project and volume_queries.instance_backups(database, record.id):  # they go with it
+            project_guard.check_may(database, project, "backup")
         _admitted(database, record, project, subject, config)
         if not other_settings:
             return None  # the plan looks again at what it is then

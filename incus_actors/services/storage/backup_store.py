@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
-from collections.abc import AsyncGenerator, AsyncIterator, Callable, Iterator, Mapping
+from collections.abc import AsyncGenerator, AsyncIterator, Callable, Iterable, Iterator, Mapping
 from pathlib import Path
 from typing import TypeVar
 
@@ -17,6 +17,7 @@ from msgspec import Struct, field
 from incus_actors import lazy
 from incus_actors.actors.host import Host
 from incus_actors.actors.instances.disks import still
+from incus_actors.actors.plans.plans import busy
 from incus_actors.consensus.commit import DuplicateError
 from incus_actors.drivers.base import DriverError
 from incus_actors.drivers.disk_room import with_room
@@ -27,13 +28,15 @@ from incus_actors.drivers.storage.path_storage import tar_of
 from incus_actors.drivers.storage.pool_threads import on_pool
 from incus_actors.drivers.storage.sizes import disk_at
 from incus_actors.drivers.storage.specs import VolumeSpec
-from incus_actors.errors import BadRequestError, ConflictError, NotFoundError
+from incus_actors.errors import ApiError, BadRequestError, ConflictError, NotFoundError, OutcomeUnknownError
 from incus_actors.model.caller import Caller
 from incus_actors.model.instances import ZERO_TIME
+from incus_actors.model.transaction import Transaction, joined
 from incus_actors.model.volumes import BackupsPost
 from incus_actors.services.progress import Report, counter
 from incus_actors.state.queries import volumes as queries
 from incus_actors.state.queries.volumes import BackupRow, VolumeRow
+from incus_actors.state.transactions import plans
 from incus_actors.state.transactions import volumes as transactions
 from incus_actors.state.transactions.volumes import NewBackup
 
@@ -194,21 +197,27 @@ class BackupStore:
 
     # --- changing and removing ------------------------------------------------------------------------------
 
-    async def rename(self, row: VolumeRow, name: str, new: str) -> None:
-        """Give a backup another name. Raises BadRequestError, ConflictError, OSError."""
+    async def rename(self, row: VolumeRow, name: str, new: str, users: Iterable[int]) -> None:
+        """Give a backup another name, unless one of the instances that use the volume is busy: a move takes it along under the old one. Whichever
+        name its row has, there is such a file. Raises BadRequestError, ConflictError, OSError."""
         check_name(new)
         old_path, new_path = self._path(row, name), self._path(row, new)
         if new_path.exists() or any(backup.name == new for backup in self.rows(row)):
             raise ConflictError(f'Backup "{new}" already exists')
         try:
-            old_path.rename(new_path)
+            new_path.hardlink_to(old_path)
         except FileNotFoundError:
             raise ConflictError(f'Backup "{name}" is still being written, or is being removed') from None
         try:
-            await self._host.commit(transactions.rename_backup(row.id, name, new))
-        except BaseException:
-            new_path.rename(old_path)
+            here = transactions.still_here(row.id, self._host.member_id())
+            idle = Transaction((), tuple(map(plans.alone, users)))
+            await self._host.commit(joined(here, idle, transactions.rename_backup(row.id, name, new)), refusals=busy())
+        except OutcomeUnknownError:  # `reconcile` removes the name that has no row
             raise
+        except ApiError:
+            new_path.unlink(missing_ok=True)
+            raise
+        old_path.unlink(missing_ok=True)
 
     async def drop(self, volume_id: int, name: str) -> None:
         """Remove file and row of a backup of this member. Raises ApiError, OSError."""

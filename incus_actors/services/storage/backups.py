@@ -29,6 +29,7 @@ from incus_actors.services.storage.backup_store import BackupStore, Contents
 from incus_actors.services.storage.volume_rules import check_name
 from incus_actors.services.storage.volume_tools import NOT_FOUND, VolumeAddress, VolumeTools
 from incus_actors.services.storage.volumes import VolumeService
+from incus_actors.state.queries import volumes as queries
 from incus_actors.state.queries.volumes import BackupRow, VolumeRow
 from incus_actors.state.transactions.volumes import NewSnapshot
 
@@ -105,7 +106,8 @@ class VolumeBackupService:
         """Give a backup another name. Raises NotFoundError, BadRequestError, ConflictError."""
         row = self._tools.find_here(address)
         self._find(row, name)
-        await self.store.rename(row, name, new)
+        uses = queries.uses(self._tools.host.database(), pool=row.pool).of(row)
+        await self.store.rename(row, name, new, [use.id for use in uses if use.kind == "instance"])
         self._tools.lifecycle("storage-volume-backup-renamed", row, caller, suffix=f"/backups/{new}")
 
     async def delete(self, address: VolumeAddress, name: str, caller: Caller | None = None) -> None:

@@ -24,6 +24,7 @@ from incus_actors.services.storage.refresh import VolumeRefreshService, without_
 from incus_actors.services.storage.streams import StreamRequest, VolumeFetcher, VolumeSender
 from incus_actors.services.storage.volume_tools import VolumeAddress, VolumeTools
 from incus_actors.services.storage.volumes import VolumeService
+from incus_actors.state.queries import volumes as queries
 from incus_actors.state.queries.volumes import SnapshotRow, VolumeRow
 from incus_actors.state.transactions import volumes as transactions
 from incus_actors.state.transactions.volumes import NewSnapshot
@@ -211,16 +212,27 @@ class VolumeCopyService:
         )
         pool, project = post.pool or address.pool, post.project or address.project
         here = replace(address, member_id=tools.host.member_id())
-        if row.id in tools.host.leaving_volumes:
-            raise BadRequestError("The storage volume is being moved already")
+        snapshots = tools.snapshots(row)
         tools.host.leaving_volumes.add(row.id)  # what an instance wrote from now on would be left behind
         try:
             await self.copy(pool, project, target, report, caller, instead_of=row.id)
-            if tools.running_users(row):  # its start was under way
+            if problem := self._overtaken(row, snapshots):
                 await self._volumes.delete(replace(here, pool=pool, project=project, name=post.name), caller)
-                raise MemberError("Volume is still in use by running instances")
+                raise MemberError(problem)
             await tools.commit(transactions.repoint(renaming(tools.host, row, post.name), pool))
             with contextlib.suppress(NotFoundError):
-                await self._volumes.delete(here, caller)
+                await self._volumes.delete(here, caller, moved=True)
         finally:
             tools.host.leaving_volumes.discard(row.id)
+
+    def _overtaken(self, row: VolumeRow, snapshots: Sequence[SnapshotRow]) -> str:
+        """Return why the copy can't take the place of a volume, "" if it can: what was under way when its move began has gone on."""
+        tools = self._tools
+        if tools.running_users(row):
+            return "Volume is still in use by running instances"
+        same = queries.by_id(tools.host.database(), row.id) == row and tools.snapshots(row) == snapshots
+        return (
+            ""
+            if same and not any(one.phase for one in snapshots)
+            else "The volume has changed while it was being moved"
+        )

@@ -166,6 +166,7 @@ class VolumeRefreshService:
         DriverError; then it is what it was, except for snapshots that the source has no more or has made anew."""
         tools = self._tools
         tools.check_idle(row)
+        tools.check_stays(row)
         if tools.running_users(row):
             raise MemberError("Cannot refresh custom volume used by running instances")
         gone, new = ([], []) if snapshots is None else differences(tools.snapshots(row), snapshots)

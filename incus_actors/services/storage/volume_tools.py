@@ -133,7 +133,13 @@ class VolumeTools:
         """Return a custom volume of this member with nothing under way. Raises NotFoundError, BadRequestError."""
         row = self.find(address, here=True)
         self.check_idle(row)
+        self.check_stays(row)
         return row
+
+    def check_stays(self, row: VolumeRow) -> None:
+        """Raise BadRequestError while a volume goes to another pool or project: what is done to it now would be left behind."""
+        if row.id in self.host.leaving_volumes:
+            raise BadRequestError(f'Storage volume "{row.name}" is being moved')
 
     def snapshots(self, row: VolumeRow) -> list[SnapshotRow]:
         """Return the snapshots of a volume."""

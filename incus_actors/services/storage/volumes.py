@@ -329,14 +329,16 @@ class VolumeService:
 
     # --- deleting -------------------------------------------------------------------------------------------
 
-    async def delete(self, address: VolumeAddress, caller: Caller | None = None) -> None:
-        """Remove a volume with its snapshots. Raises NotFoundError, BadRequestError (in use), UnavailableError (its pool
+    async def delete(self, address: VolumeAddress, caller: Caller | None = None, *, moved: bool = False) -> None:
+        """Remove a volume with its snapshots; `moved`: as the end of its move. Raises NotFoundError, BadRequestError (in use), UnavailableError (its pool
         is not there: only its row would go)."""
         tools = self._tools
         tools.check_type(address.type)
         if address.type not in ("custom", "image"):
             raise BadRequestError(f'Storage volumes of type "{address.type}" cannot be deleted with the storage API')
         row = tools.find(address, here=True)
+        if not moved:
+            tools.check_stays(row)
         if row.type == "custom" and queries.uses(tools.host.database(), pool=row.pool).of(row):
             raise BadRequestError(IN_USE)
         await tools.ask(CheckPool(tools.spec(row).pool))

@@ -1,4 +1,5 @@
-"""A disk is never larger than its project counts, nor in another pool (docs/benchmarks/attack-2026-12-26-second.md)."""
+"""What a tenant found about disks: none is larger than its project counts, in another pool, or half moved
+(docs/benchmarks/attack-2026-12-26-second.md)."""
 
 from __future__ import annotations
 
@@ -6,19 +7,20 @@ import asyncio
 import os
 
 import pytest
-from instance_kit import ignore, machines
+from instance_kit import ignore, machines, served
 
 from incus_actors.domain.instance_config import DISK_SIZE
-from incus_actors.errors import BadRequestError, MemberError, NotFoundError
+from incus_actors.errors import BadRequestError, ForbiddenError, MemberError, NotFoundError
 from incus_actors.model.caller import Caller
 from incus_actors.model.instances import (
+    InstanceBackupsPost,
     InstancePatch,
     InstancePost,
     InstanceSnapshotsPost,
     InstanceSource,
     InstancesPost,
 )
-from incus_actors.model.volumes import VolumePost, VolumePut, VolumesPost
+from incus_actors.model.volumes import SnapshotsPost, VolumePost, VolumePut, VolumesPost
 from incus_actors.rest.listing import shared_with
 from incus_actors.services.storage.volume_tools import VolumeAddress
 from incus_actors.state.queries import instances as queries
@@ -76,7 +78,9 @@ async def test_a_change_that_loses_leaves_the_size_of_the_one_that_has_won(machi
 
 async def test_a_move_makes_no_disk_smaller_on_paper(machine, monkeypatch):
     await machine.create("c1", source=NOTHING, devices=root("10MiB"))
-    moves, life = machine.instances.moves, machine.instances.life
+    await limit(machine, restricted__backups="allow")
+    moves, life, backups = machine.instances.moves, machine.instances.life, machine.instances.backups
+    await backups.create("default", "c1", backups.check_new("default", "c1", InstanceBackupsPost(name="b")))
     with pytest.raises(BadRequestError, match="doesn't make the root disk smaller"):
         await moves.check("default", "c1", InstancePost(name="c2", devices=root("1MiB")), "")
     move = await moves.check("default", "c1", InstancePost(name="c2", devices=root("15MiB")), "")
@@ -92,6 +96,8 @@ async def test_a_move_makes_no_disk_smaller_on_paper(machine, monkeypatch):
     await arriving.wait()
     with pytest.raises(MemberError, match="is busy"):
         await life.patch("default", "c1", InstancePatch(devices=root("1MiB")))
+    with pytest.raises(BadRequestError, match="is busy"):  # it would arrive under its old name, and be lost
+        await backups.rename("default", "c1", "b", "other")
     go_on.set()
     await moving
     assert machine.config("c2")[DISK_SIZE] == "10MiB", "it grows when it starts"
@@ -151,3 +157,41 @@ async def test_who_borrows_volumes_sees_none_of_the_lenders_instances(machine):
     borrower = Caller("tls", "t", "", projects=frozenset("p"), trusted=True)
     assert shared_with(borrower, machine.volumes.life.get(at("v", "p"))).used_by == ["/1.0/instances/ours?project=p"]
     assert [one.name for one in await machine.volumes.life.all_of("local", "p")] == ["ours", "v"]
+
+
+async def test_what_is_done_to_a_moving_volume_is_refused_or_ends_the_move(machine, monkeypatch):
+    """It was accepted, and left behind; a new name made two volumes of one."""
+    life, copies, copy = machine.volumes.life, machine.volumes.copies, machine.volumes.copies.copy
+    await life.create("local", "default", VolumesPost(name="v", description="old", config={"size": "1MiB"}))
+
+    async def copy_and_meddle(*given, **named) -> None:
+        await copy(*given, **named)
+        found = await together(
+            life.update(at("v"), VolumePut(description="lost"), patch=True),
+            machine.volumes.snapshots.create(at("v"), SnapshotsPost(name="s")),
+            life.rename(at("v"), VolumePost(name="x")),
+            life.delete(at("v")),
+        )
+        assert found == ['Storage volume "v" is being moved'] * 4
+        await machine.execute("UPDATE storage_volumes SET description = 'new' WHERE name = 'v'")  # it was under way
+
+    monkeypatch.setattr(copies, "copy", copy_and_meddle)
+    with pytest.raises(MemberError, match="has changed while"):
+        await copies.move(at("v"), VolumePost(name="w"), ignore)
+    assert [(one.name, one.description) for one in await life.all_of("local", "default")] == [("v", "new")]
+
+
+async def test_no_backups_move_into_a_project_that_forbids_them(machine):
+    creator = machine.instances.creator
+    await creator.create(creator.check("p", InstancesPost(name="c1", source=NOTHING, devices=root("1MiB"))), ignore)
+    async with served(machine) as api:
+        assert (await api("POST", "/1.0/instances/c1/backups?project=p", {"name": "b"}))[0] == 200
+    with pytest.raises(ForbiddenError, match="backup creation"):
+        await machine.instances.moves.check("p", "c1", InstancePost(project="default"), "")
+
+
+async def test_what_has_braces_in_its_name_can_be_removed(machine):
+    await machine.create("c1", source=NOTHING, devices=root("1MiB"))
+    async with served(machine) as api:
+        assert (await api("POST", "/1.0/instances/c1/snapshots", {"name": "{s}"}))[0] == 200
+        assert (await api("DELETE", "/1.0/instances/c1/snapshots/%7Bs%7D"))[0] == 200

@@ -198,7 +198,7 @@ class InstanceBackupService:
         record = self._life.record(project, name)
         volume = self._volume(record)
         self._find(volume, backup)
-        await self._store.rename(volume, backup, new)
+        await self._store.rename(volume, backup, new, [record.id])
         self._tell("instance-backup-renamed", record, new, caller, old_name=f"{name}/{backup}")
 
     async def delete(self, project: str, name: str, backup: str, caller: Caller | None = None) -> None:

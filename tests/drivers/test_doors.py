@@ -248,7 +248,7 @@ DOORS: dict[str, tuple[str, Callable[[Path, str], str]]] = {
     "normal_time": ("2030-01-01T00:00:00Z", lambda _, text: normal_time(text)),
 }  # fmt: skip
 #: In helpers that leave the host first.
-HELPED = ("place", "enter", "host_name")
+HELPED = ("mount_at_target", "enter", "host_name")
 #: What stands in a row of the documentation → the test of that door, where such words are not what is given.
 ELSEWHERE = {
     "`hide`": "drivers/lxc/test_liblxc.py",
@@ -320,7 +320,7 @@ needs_root = pytest.mark.skipif(os.geteuid() != 0, reason="leaves the host's nam
 
 @needs_root
 def test_nothing_is_mounted_outside_of_an_instance(instance: Path) -> None:
-    mounts = tried("place", instance)
+    mounts = tried("mount_at_target", instance)
     assert mounts
     assert all(Path(mount).is_relative_to(instance / "rootfs") for mount in mounts), mounts
 

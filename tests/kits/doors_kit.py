@@ -27,7 +27,7 @@ def leave(namespace: int) -> None:
         raise OSError(ctypes.get_errno(), "unshare")
 
 
-def place(directory: Path, values: list[str]) -> list[str]:
+def mount_at_target(directory: Path, values: list[str]) -> list[str]:
     """Mount a directory at each of them, as from inside; return where mounts have come, as the host sees it."""
     import mount_helper
 
@@ -42,7 +42,7 @@ def place(directory: Path, values: list[str]) -> list[str]:
         os.chdir("/")
         for tree, value in zip(trees, values, strict=True):
             with contextlib.suppress(mount_helper.Refused, OSError, ValueError):
-                mount_helper.place(tree, {"target": value}, True)
+                mount_helper.mount_at_target(tree, {"target": value}, True)
         return [line.split()[4] for line in mounts.read().splitlines() if line not in before]
 
 
@@ -104,7 +104,7 @@ def host_name(directory: Path, values: list[str]) -> list[list[Any]]:
 
 if __name__ == "__main__":
     sys.path.insert(0, str(HELPERS))
-    answer = {"place": place, "enter": enter, "host_name": host_name}[sys.argv[1]](
+    answer = {"mount_at_target": mount_at_target, "enter": enter, "host_name": host_name}[sys.argv[1]](
         Path(sys.argv[2]), json.load(sys.stdin)
     )
     sys.stdout.write(json.dumps(answer))

@@ -94,7 +94,7 @@ def change(
     checked(libc.syscall(_MOUNT_SETATTR, tree, b"", flags, packed, len(packed)), what)
 
 
-def place(tree: int, request: dict[str, str], is_directory: bool) -> str:
+def mount_at_target(tree: int, request: dict[str, str], is_directory: bool) -> str:
     """Move a cloned mount to its place; we are inside. Return what `make_target` does."""
     target = request["target"]
     made = make_target(target.rstrip("/"), is_directory, request.get("made", ""))
@@ -144,7 +144,7 @@ def attach(request: dict[str, str]) -> str:
     user = user_namespace(request["pid"])
     tree, is_directory = cloned(request, user)
     (tree,) = enter(request, user, [(tree, is_directory)], lock=bool(request["readonly"]))
-    return place(tree, request, is_directory)
+    return mount_at_target(tree, request, is_directory)
 
 
 def begin(path: str, pid: str) -> None:
@@ -159,7 +159,7 @@ def begin(path: str, pid: str) -> None:
             lock = any(request["readonly"] for request in requests)
             inside = enter({**requests[0], "pid": pid}, user, [found[:2] for found in trees], lock=lock)
         made = {
-            request["target"]: place(tree, request, is_directory)
+            request["target"]: mount_at_target(tree, request, is_directory)
             for tree, (_, is_directory, request) in zip(inside, trees, strict=True)
         }
         send_fields(file.fileno(), list(made.items()))

@@ -72,7 +72,7 @@ class Ring:
         self.at = self.size = 0
         self.table = self.used = self.used_index = self.available = memoryview(b"")
 
-    def place(self, descriptors: int, used: int, available: int) -> None:
+    def set_addresses(self, descriptors: int, used: int, available: int) -> None:
         """Say where it is, in QEMU's addresses."""
         view = self.memory.view
         self.table, self.used = (
@@ -344,7 +344,7 @@ class Device:
         if what == 8:
             ring.size = min(number >> 32, RING_MAX)
         elif what == 9:
-            ring.place(*struct.unpack_from("<QQQ", body, 8))
+            ring.set_addresses(*struct.unpack_from("<QQQ", body, 8))
         elif what == 10:
             ring.at = number >> 32
         elif what == 11:

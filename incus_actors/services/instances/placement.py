@@ -94,6 +94,23 @@ class InstancePlacer:
         allowed = allowed_groups(config)
         if allowed is not None:
             members = [member for member in members if member.groups & allowed]
+        fit = self._fit(members, architecture, group, instance_type)
+        if post is not None and self.scriptlet is not None:
+            request = PlacementRequest(**{**msgspec.structs.asdict(post), "name": name, "project": project})
+            chosen = await self.scriptlet.choose(request, fit)
+            if chosen is not None:
+                return [chosen]
+        if len(fit) < 2:
+            return fit
+        order = await self._spread(PlaceInstance(project, name, tuple(fit)))
+        names = {member.member_id: member.name for member in members}
+        wanted = await self.ask({"name": name, "project": project}, [names[one] for one in order])
+        return sorted(order, key=lambda one: names[one] != wanted)  # the others as before, should that one be away
+
+    def _fit(
+        self, members: Sequence[Candidate], architecture: str | None, group: str | None, instance_type: str
+    ) -> list[int]:
+        """Return the ids of those that can have such an instance. Raises NotImplementedHereError, MemberError if none can."""
         fit = [
             member.member_id
             for member in candidates(members, architecture=architecture, group=group, instance_type=instance_type)
@@ -106,17 +123,7 @@ class InstancePlacer:
             )
         if not fit:
             raise MemberError("Couldn't find a cluster member for the instance")
-        if post is not None and self.scriptlet is not None:
-            request = PlacementRequest(**{**msgspec.structs.asdict(post), "name": name, "project": project})
-            chosen = await self.scriptlet.choose(request, fit)
-            if chosen is not None:
-                return [chosen]
-        if len(fit) < 2:
-            return fit
-        order = await self._spread(PlaceInstance(project, name, tuple(fit)))
-        names = {member.member_id: member.name for member in members}
-        wanted = await self.ask({"name": name, "project": project}, [names[one] for one in order])
-        return sorted(order, key=lambda one: names[one] != wanted)  # the others as before, should that one be away
+        return fit
 
     async def evacuation_target(self, record: InstanceRecord, members: Sequence[int]) -> int | None:
         """Return who of `members` gets an instance whose member is evacuated, None if nobody has an opinion. Raises MemberError."""

@@ -60,10 +60,10 @@ class Updates:
             check_hotplug(before.expanded_devices, message.devices)
             await self._follow_or_back(before, after)
         besides, grows = message.besides, self._grows_for_good(before, after)
-        if grows:  # others may take the room first
-            besides = joined(besides, Transaction(transactions.note_disk_sizes({before.id: _root_size(before)})))
-        else:
+        if not grows:
             await self._resize_root(before, after)
+        elif not self._has_other_size(before):  # others may take the room first
+            besides = joined(besides, Transaction(transactions.note_disk_sizes({before.id: _root_size(before)})))
         try:
             await nics.commit_change(
                 self._host,

@@ -213,8 +213,8 @@ class InstanceMoveService:
             after = self._after(database, move, change)
             subject = Subject(move.name, record.type, after.expanded_config, after.expanded_devices)
             room = _admitted(database, record, move.project, subject, change.config)
-        had = rules.root_disk(record.expanded_devices)[1].get("size", "")
-        if had == disk_of(subject)[1]:
+            had = project_guard.largest_disk(database, record)
+        if rules.root_disk(record.expanded_devices)[1].get("size", "") == disk_of(subject)[1]:
             return joined(free, room)
         return joined(free, room, Transaction(transactions.note_disk_sizes({record.id: had})))  # until its next start
 

@@ -145,8 +145,16 @@ def resized(db: Reader, profile_id: int, layer: ProfileLayer) -> dict[int, str]:
         if (record.project, record.name) in users:
             before, after = rules.disk_of(_subject(record))[1], rules.disk_of(_with_layer(record, layer))[1]
             if before != after:
-                found[record.id] = before
+                found[record.id] = largest_disk(db, record)
     return found
+
+
+def largest_disk(db: Reader, record: InstanceRecord) -> str:
+    """Return the size that the root disk of an instance has at most, "0" for none. A note of a smaller one may be out of date: a rebuild or a
+    restore gives it the size that is configured."""
+    size = rules.disk_of(_subject(record))[1] or "0"
+    noted = queries.volatile(db, record.id).get(DISK_SIZE, size)
+    return "0" if "0" in (size, noted) else limits.larger("limits.disk", size, noted)
 
 
 def _volumes(db: Reader, project_id: int) -> dict[int, Subject]:
@@ -296,10 +304,8 @@ def check_moved_disk(db: Reader, record: InstanceRecord, project: str, new: Subj
     (pool, size), (old_pool, had) = rules.disk_of(new), rules.disk_of(_subject(record))
     if (project, pool, size) == (record.project, old_pool, had) or not size:
         return
-    had = queries.volatile(db, record.id).get(DISK_SIZE, had)
-    if limits.disk_limit(config_of(db, project), pool) is not None and not 0 < parse_size(had or "0") <= parse_size(
-        size
-    ):
+    had = largest_disk(db, record)
+    if limits.disk_limit(config_of(db, project), pool) is not None and not 0 < parse_size(had) <= parse_size(size):
         raise BadRequestError(
             f'A move doesn\'t make the root disk smaller, and project "{project}" limits its disks',
             remedy=f'give it a "size" of {size} first',

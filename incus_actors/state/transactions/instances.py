@@ -173,13 +173,14 @@ def set_keys(
 
 
 def note_disk_sizes(sizes: Mapping[int, str]) -> tuple[Statement, ...]:
-    """Return what notes the sizes that root disks still have, by instance; an older note is the true one."""
+    """Return what notes the sizes that root disks still have, by instance, in place of older notes."""
     found = []
     for size in sorted(set(sizes.values())):
         ids = sorted(one for one, its in sizes.items() if its == size)
         sql = (
             "INSERT INTO instances_config (instance_id, key, value) SELECT id, ?, ? FROM instances"
-            f" WHERE id IN ({', '.join('?' * len(ids))}) ORDER BY id ON CONFLICT (instance_id, key) DO NOTHING"
+            f" WHERE id IN ({', '.join('?' * len(ids))}) ORDER BY id ON CONFLICT (instance_id, key)"
+            " DO UPDATE SET value = excluded.value"
         )
         found.append(Statement(sql, (DISK_SIZE, size or "0", *ids)))
     return tuple(found)

@@ -101,6 +101,10 @@ async def test_a_move_makes_no_disk_smaller_on_paper(machine, monkeypatch):
     go_on.set()
     await moving
     assert machine.config("c2")[DISK_SIZE] == "10MiB", "it grows when it starts"
+    with pytest.raises(
+        BadRequestError, match="doesn't make the root disk smaller"
+    ):  # or by a rebuild, which leaves the note
+        await moves.check("default", "c2", InstancePost(name="c3", devices=root("10MiB")), "")
 
 
 async def test_a_snapshot_of_another_pool_does_not_take_the_disk_there_on_paper(machine):

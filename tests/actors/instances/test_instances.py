@@ -212,7 +212,7 @@ async def test_on_an_evacuated_member_nothing_is_started(machine):
 
 
 async def test_one_that_cannot_start_does_not_keep_the_others(machine):
-    await machine.create("a", start=True)
+    await machine.create("a", start=True, config={"boot.autostart.priority": "1"})  # or b might meet the failure
     await machine.create("b", start=True)
     machine.driver.fail["start"] = DriverError("broken")
     await machine.restart(machine.driver.running.clear)

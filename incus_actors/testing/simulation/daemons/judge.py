@@ -137,6 +137,8 @@ class Judge:
             if not before.given and before.owner in self.lost and not self._is_moved(instance):
                 lives[-1].taken = True
                 self._taken(instance, before, row.owner)
+            elif before.given and row.owner not in (before.owner, lives[-1].machine):
+                lives[-1].taken = True  # the target of a move has not begun: any current copy may go on
         elif before.given or before.owner is not row.owner:
             if volume is None:
                 self._fail("H-BASE", f"{row.owner} begins {row.name} without a volume")

@@ -252,6 +252,7 @@ class LeaseKeeper:
         holder.certain = True
         self._rows = LeaseRows(self._host)
         if self._guarded is not None:
+            await self._guarded.wake()  # it may have ended while there was no quorum
             holder.lines.update(await self._guarded.find())
         self._holder = holder
         resumed = False

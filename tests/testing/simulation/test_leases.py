@@ -32,9 +32,9 @@ def test_everything_holds_in_many_seeds() -> None:
     assert sum(one.taken_over for one in found) > 100
 
 
-@pytest.mark.parametrize("seed", [2998, 6540])
+@pytest.mark.parametrize("seed", [2998, 6540, DAEMONS + 286])
 def test_seeds_that_have_found_something(seed: int) -> None:
-    """Leases that became shorter and longer again within a moment."""
+    """Leases that became shorter and longer again within a moment; a guard that ended while its new daemon waited for a quorum."""
     assert run_seed(seed).violation == ""
 
 

@@ -22,6 +22,7 @@ from incus_actors.actors.images.downloads import DOWNLOADS_PATH
 from incus_actors.actors.images.keeping import ImageKeeperActor, Look
 from incus_actors.actors.runtime.actor import ChildSpec
 from incus_actors.drivers.images.base import ImageFiles
+from incus_actors.drivers.images.files import ImageFileStore
 from incus_actors.drivers.images.unpack import can_unpack_early, unpack
 from incus_actors.drivers.images.web import Web
 from incus_actors.drivers.storage import path_storage
@@ -96,12 +97,20 @@ async def test_an_image_is_unpacked_once_while_it_arrives(
 ) -> None:
     """On the member that fetches it from outside, and on one that copies it from there."""
     unpacked: list[bool] = []
+    done, publish = asyncio.Semaphore(0), ImageFileStore._publish
 
     async def recorded(image: ImageFiles, target: Path, progress: object) -> None:
         unpacked.append(image.arrival is not None)
         await unpack(image, target, None)
+        done.release()
+
+    async def afterwards(*arguments):
+        """One so small may have come before its unpacker has begun, and is then unpacked from the whole file."""
+        await asyncio.wait_for(done.acquire(), 60)
+        return await publish(*arguments)
 
     monkeypatch.setattr(path_storage, "unpack", recorded)
+    monkeypatch.setattr(ImageFileStore, "_publish", afterwards)
     offer(server.root.parent, content=os.urandom(2 << 20))
     await launch(three[0], "c1", request(server, tls))
     assert (three[0].exists("c1"), unpacked) == (True, [True])

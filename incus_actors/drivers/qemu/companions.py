@@ -51,10 +51,10 @@ def end(companions: list[Child]) -> None:
         companion.kill()
 
 
-def _listening(place: Path, argv: list[str]) -> Child:
+def _listening(path: Path, argv: list[str]) -> Child:
     """Start a program that finds a listening socket as the descriptor that _FD in its arguments stands for."""
     with socket.socket(socket.AF_UNIX) as link:
-        link.bind(str(place))
+        link.bind(str(path))
         link.listen(1)
         argv = helper_argv("called_helper", str(FIRST_S), _FD, *argv)
         return Child([word.replace(_FD, str(link.fileno())) for word in argv], pass_fds=(link.fileno(),))

@@ -173,14 +173,14 @@ def _given_arguments(config: Config) -> list[str]:
 # --- the tree ------------------------------------------------------------------------------------------------
 
 
-def definition(spec: InstanceSpec, place: Surroundings) -> str:
+def definition(spec: InstanceSpec, around: Surroundings) -> str:
     """Return the XML of a machine that is about to start. Raises BadRequestError."""
     validate(spec)
-    count, pinned = processors(spec.config, place.cpus)
+    count, pinned = processors(spec.config, around.cpus)
     smbios = [
         (key.removeprefix("smbios11."), value) for key, value in sorted(spec.config.items()) if key[:9] == "smbios11."
     ]
-    anywhere = cpus_of_nodes(spec.config, place.nodes, spec.disk_name)
+    anywhere = cpus_of_nodes(spec.config, around.nodes, spec.disk_name)
     near = {"cpuset": ",".join(map(str, anywhere))} if anywhere and not pinned else {}
     pins = [tag("vcpupin", vcpu=number, cpuset=cpu) for number, cpu in enumerate(pinned)]
     entries = [tag("entry", text=f"{key}={value}") for key, value in smbios]
@@ -188,30 +188,30 @@ def definition(spec: InstanceSpec, place: Surroundings) -> str:
         "domain",
         tag("name", text=spec.disk_name),
         tag("uuid", text=_uuid(spec)),
-        tag("memory", text=str(memory_mib(spec.config, place.memory_bytes)), unit="MiB"),
+        tag("memory", text=str(memory_mib(spec.config, around.memory_bytes)), unit="MiB"),
         # The virtual socket's queues are in the machine's memory, which its process shares.
         tag("memoryBacking", tag("source", type="memfd"), tag("access", mode="shared")),
-        *_sockets(count, count if pinned else _processors_max(count, place), near),
+        *_sockets(count, count if pinned else _processors_max(count, around), near),
         *([tag("cputune", *pins)] if pins else []),
         *([tag("sysinfo", tag("oemStrings", *entries), type="smbios")] if entries else []),
-        tag("os", *_boot(spec, place, smbios=bool(entries))),
-        tag("features", tag("acpi"), *([tag("smm", state="on")] if place.firmware and place.firmware.secure else [])),
-        _processor_model(place),
+        tag("os", *_boot(spec, around, smbios=bool(entries))),
+        tag("features", tag("acpi"), *([tag("smm", state="on")] if around.firmware and around.firmware.secure else [])),
+        _processor_model(around),
         tag("clock", tag("timer", name="hpet", present="no"), offset="utc"),  # on a busy host its ticks get lost
         tag("on_reboot", text="restart"),
-        tag("devices", *_devices(spec, place)),
-        *_arguments(spec, place),
-        type="kvm" if place.accelerated else "qemu",
+        tag("devices", *_devices(spec, around)),
+        *_arguments(spec, around),
+        type="kvm" if around.accelerated else "qemu",
     )
     root.set("xmlns:qemu", _QEMU)
-    if place.layout is not None:
-        settle(root, place.layout)
+    if around.layout is not None:
+        settle(root, around.layout)
     return written(root)
 
 
-def _processors_max(count: int, place: Surroundings) -> int:
+def _processors_max(count: int, around: Surroundings) -> int:
     """Return for how many processors a machine has room: as many as the host has, or as it had room for before."""
-    room = place.cpus if place.layout is None else place.layout.processors_max
+    room = around.cpus if around.layout is None else around.layout.processors_max
     return max(count, min(room, PLUGGED_MAX))
 
 
@@ -230,44 +230,44 @@ def _uuid(spec: InstanceSpec) -> str:
         return str(uuid.uuid5(uuid.NAMESPACE_URL, str(spec.instance_dir)))
 
 
-def _boot(spec: InstanceSpec, place: Surroundings, *, smbios: bool) -> Iterator[Element]:
+def _boot(spec: InstanceSpec, around: Surroundings, *, smbios: bool) -> Iterator[Element]:
     yield tag("type", text="hvm", arch="x86_64", machine="q35")
-    if place.firmware is not None:
-        secure = {"secure": "yes"} if place.firmware.secure else {}
-        yield tag("loader", text=str(place.firmware.code), readonly="yes", type="pflash", **secure)
-        yield tag("nvram", text=str(variables_file(spec)), template=place.firmware.variables)
+    if around.firmware is not None:
+        secure = {"secure": "yes"} if around.firmware.secure else {}
+        yield tag("loader", text=str(around.firmware.code), readonly="yes", type="pflash", **secure)
+        yield tag("nvram", text=str(variables_file(spec)), template=around.firmware.variables)
     if smbios:
         yield tag("smbios", mode="sysinfo")
 
 
-def _processor_model(place: Surroundings) -> Element:
+def _processor_model(around: Surroundings) -> Element:
     """Without KVM the plainest one: each feature more is one for which the machine looks for drivers, slowly."""
-    if place.accelerated:
+    if around.accelerated:
         return tag("cpu", mode="host-passthrough", check="none")
     return tag("cpu", tag("model", text="qemu64", fallback="forbid"), mode="custom", match="exact", check="none")
 
 
-def _arguments(spec: InstanceSpec, place: Surroundings) -> list[Element]:
+def _arguments(spec: InstanceSpec, around: Surroundings) -> list[Element]:
     """Return what libvirt has no words for: files that stay open, whom QEMU becomes once it has opened everything, the virtual socket of a kernel without
     one, and what an administrator adds.
 
     The device is JSON: libvirt's own are made of that, and what isn't would come before the port that it belongs in.
     """
-    user = f"{place.user}:{place.user}"
+    user = f"{around.user}:{around.user}"
     # QEMU 10 knows `-runas` no longer; 9.1 was the first to know the other one
-    is_new = int(place.version.partition(".")[0] or 0) >= 10
+    is_new = int(around.version.partition(".")[0] or 0) >= 10
     become = ["-run-with", f"user={user}"] if is_new else ["-runas", user]
     files, override = root_kept_open(spec)
-    if place.firmware is not None:
+    if around.firmware is not None:
         files += [*kept_open("variables", variables_file(spec)), "-machine", "pflash1=variables"]
-    memory = [] if place.accelerated else _uneven_memory(memory_mib(spec.config, place.memory_bytes), place.firmware)
-    incoming = ["-incoming", "defer"] if place.incoming else []
+    memory = [] if around.accelerated else _uneven_memory(memory_mib(spec.config, around.memory_bytes), around.firmware)
+    incoming = ["-incoming", "defer"] if around.incoming else []
     words = [*files, *memory, *incoming, *become, "-sandbox", _FILTER, *_given_arguments(spec.config)]
-    if not place.kernel_vsock:
-        device = json.dumps(vsock_device(_last_port(spec, place)))
+    if not around.kernel_vsock:
+        device = json.dumps(vsock_device(_last_port(spec, around)))
         # No such device travels with a machine's memory: it is plugged in when that is there
-        given = [] if place.layout is not None else ["-device", device]
-        words = ["-chardev", f"socket,id=vsock,path={place.run}/device.sock", *given, *words]
+        given = [] if around.layout is not None else ["-device", device]
+        words = ["-chardev", f"socket,id=vsock,path={around.run}/device.sock", *given, *words]
     return [tag("qemu:commandline", *(tag("qemu:arg", value=word) for word in words)), *override]
 
 
@@ -294,10 +294,10 @@ def _at(port: int, function: int | None = None) -> Element:
     return tag("address", type="pci", domain=0, bus=port, slot=0, function=function or 0, **several)
 
 
-def _last_port(spec: InstanceSpec, place: Surroundings) -> int:
+def _last_port(spec: InstanceSpec, around: Surroundings) -> int:
     """Return how many ports a machine has."""
     alone = sum(BUSES.get(device.get("io.bus", "")) == "virtio" for device in spec.devices.values())
-    return NIC_PORT + len(place.nics) + alone + SPARE_PORTS
+    return NIC_PORT + len(around.nics) + alone + SPARE_PORTS
 
 
 def free_port(domain: Element) -> int:
@@ -311,8 +311,8 @@ def free_port(domain: Element) -> int:
     return free[0]
 
 
-def _devices(spec: InstanceSpec, place: Surroundings) -> Iterator[Element]:
-    last = _last_port(spec, place)
+def _devices(spec: InstanceSpec, around: Surroundings) -> Iterator[Element]:
+    last = _last_port(spec, around)
     yield from (tag("controller", type="pci", index=index, model="pcie-root-port") for index in range(1, last + 1))
     if _has_usb(spec.devices.values()):
         yield tag("controller", _at(USB_PORT), type="usb", model="qemu-xhci")
@@ -320,34 +320,34 @@ def _devices(spec: InstanceSpec, place: Surroundings) -> Iterator[Element]:
         yield tag("controller", type="usb", model="none")
     yield tag("controller", _at(SCSI_PORT), type="scsi", index=0, model="virtio-scsi")
     yield tag("controller", _at(1, 4), type="virtio-serial", index=0)
-    yield from disks(spec, place.agent_drive)
-    for number, (name, nic) in enumerate(sorted(place.nics.items()), NIC_PORT):
+    yield from disks(spec, around.agent_drive)
+    for number, (name, nic) in enumerate(sorted(around.nics.items()), NIC_PORT):
         yield interface(nic, boot_order(spec.devices, name), port=number)
-    yield from _beside(spec, place)
+    yield from _beside(spec, around)
     log = tag("log", file=spec.log_dir / "console.log", append="on")
-    socket = tag("source", mode="bind", path=place.run / "console.sock")
+    socket = tag("source", mode="bind", path=around.run / "console.sock")
     yield tag("serial", socket, log, tag("target", type="isa-serial", port=0), type="unix")
     # The port says to the machine that there is an agent to start. That writes to it, and would wait until somebody reads.
     port = tag("source", path="/dev/null", append="on")
     yield tag("channel", port, tag("target", type="virtio", name="org.linuxcontainers.incus"), type="file")
     yield tag("input", _at(1, 2), type="keyboard", bus="virtio")
     yield tag("input", _at(1, 3), type="tablet", bus="virtio")
-    yield tag("graphics", tag("listen", type="socket", socket=place.run / "spice.sock"), type="spice")
+    yield tag("graphics", tag("listen", type="socket", socket=around.run / "spice.sock"), type="spice")
     yield tag("video", tag("model", type="virtio"))
     yield tag("rng", tag("backend", text="/dev/urandom", model="random"), _at(1, 1), model="virtio")
     yield tag("memballoon", _at(1, 0), model="virtio")
-    if place.kernel_vsock:
+    if around.kernel_vsock:
         yield tag("vsock", tag("cid", auto="yes"), _at(last), model="virtio")
 
 
-def _beside(spec: InstanceSpec, place: Surroundings) -> Iterator[Element]:
+def _beside(spec: InstanceSpec, around: Surroundings) -> Iterator[Element]:
     """Yield what other processes serve: drivers/qemu/companions.py starts them."""
     for function, name in enumerate(directories(spec)):
-        source = tag("source", socket=place.run / f"{serial(name)}.sock")
+        source = tag("source", socket=around.run / f"{serial(name)}.sock")
         parts = (tag("driver", type="virtiofs"), source, tag("target", dir=serial(name)), _at(SHARE_PORT, function))
         yield tag("filesystem", *parts, type="mount")
     if any(device.get("type") == "tpm" for device in spec.devices.values()):
-        source = tag("source", type="unix", mode="connect", path=place.run / "tpm.sock")
+        source = tag("source", type="unix", mode="connect", path=around.run / "tpm.sock")
         yield tag("tpm", tag("backend", source, type="external"), model="tpm-crb")
 
 

@@ -112,8 +112,8 @@ class QemuDriver(Migrating, ExitWatches[RunningMachine]):
     async def start(self, spec: InstanceSpec) -> RunState:
         """Start, return once QEMU runs. Raises InstanceBusyError, BadRequestError, DriverError."""
         async with self._starting_one(spec), saved_memory(spec) as saved:
-            place = self.host.around(spec, self._run(spec), None if saved is None else saved.layout)
-            running = await self._begin(spec, place, lambda xml: self._create(spec, xml, saved))
+            around = self.host.around(spec, self._run(spec), None if saved is None else saved.layout)
+            running = await self._begin(spec, around, lambda xml: self._create(spec, xml, saved))
         return await self.state(running.spec)
 
     @contextlib.asynccontextmanager
@@ -139,11 +139,11 @@ class QemuDriver(Migrating, ExitWatches[RunningMachine]):
                 await self._hypervisor.rest()
 
     async def _begin(
-        self, spec: InstanceSpec, place: Surroundings, create: Callable[[str], Awaitable[object]]
+        self, spec: InstanceSpec, around: Surroundings, create: Callable[[str], Awaitable[object]]
     ) -> RunningMachine:
-        xml = definition(spec, place)
-        if place.layout is None:
-            await on_pool(variables.renew, spec, place.firmware)
+        xml = definition(spec, around)
+        if around.layout is None:
+            await on_pool(variables.renew, spec, around.firmware)
         _, skipped = await drive.build(spec)
         for line in skipped:
             log.warning("%s: %s", spec.name, line)
@@ -152,7 +152,7 @@ class QemuDriver(Migrating, ExitWatches[RunningMachine]):
         try:
             await nics.prepare(self._helper, spec)
             await self._hypervisor.sees(spec.volume_dir)
-            beside = await companions.begin(spec, place.run, kernel_vsock=place.kernel_vsock)
+            beside = await companions.begin(spec, around.run, kernel_vsock=around.kernel_vsock)
             await hotplug.begun(spec)  # first: libvirtd finishes the start also when this daemon dies
             await create(xml)
             running = self._find(spec)

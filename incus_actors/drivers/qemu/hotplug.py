@@ -190,8 +190,8 @@ def _names(tree: Element) -> set[str]:
 def _attach(domain: Any, element: Element) -> None:
     """Plug a device in. Raises DriverError, libvirt.libvirtError."""
     source = element.find("source")
-    place = None if element.tag != "disk" or source is None else source.get("file") or source.get("dev")
-    if source is None or place is None:
+    path = None if element.tag != "disk" or source is None else source.get("file") or source.get("dev")
+    if source is None or path is None:
         domain.attachDeviceFlags(written(element), _LIVE)
         return
     # QEMU may not open files any more: it is given them open. It begins with reading, also where it will write.
@@ -202,9 +202,9 @@ def _attach(domain: Any, element: Element) -> None:
         files = []
         for mode in modes:
             try:
-                files.append(os.open(place, mode | os.O_CLOEXEC))
+                files.append(os.open(path, mode | os.O_CLOEXEC))
             except OSError as error:
-                raise DriverError(f"{place}: {error.strerror}") from error
+                raise DriverError(f"{path}: {error.strerror}") from error
             opened.callback(os.close, files[-1])
         domain.FDAssociate(group, files, 0)
         try:

@@ -60,7 +60,7 @@ class Migrating(Holding):
 
     @abstractmethod
     async def _begin(
-        self, spec: InstanceSpec, place: Surroundings, create: Callable[[str], Awaitable[object]]
+        self, spec: InstanceSpec, around: Surroundings, create: Callable[[str], Awaitable[object]]
     ) -> RunningMachine:
         """Start QEMU by `create(xml)`, with all that it needs."""
 
@@ -130,10 +130,10 @@ class Migrating(Holding):
         async with self._starting_one(spec):
             (run / ARRIVING).write_text(_WITH_AGENT if wanted.has_agent else "")
             memory.put_keys(drive.keys_directory(spec), wanted.known)
-            place = self.host.around(spec, run, wanted.known.layout)
-            place = replace(place, incoming=True, accelerated=bool(wanted.features), kernel_vsock=wanted.kernel_vsock)
+            around = self.host.around(spec, run, wanted.known.layout)
+            around = replace(around, incoming=True, accelerated=bool(wanted.features), kernel_vsock=wanted.kernel_vsock)
             await self._begin(
-                spec, place, lambda xml: self._hypervisor.call(lambda libvirt: libvirt.createXML(xml, PAUSED))
+                spec, around, lambda xml: self._hypervisor.call(lambda libvirt: libvirt.createXML(xml, PAUSED))
             )
         ours, theirs = socket.socketpair()
         with ours, theirs, socket.socket(socket.AF_UNIX) as disk:

@@ -99,10 +99,10 @@ class Transfer:
 
     # --- the new place --------------------------------------------------------------------------------------
 
-    async def listen(self, place: Path, memory: socket.socket) -> None:
-        """Have a QEMU that waits for a machine take its disk at a socket at `place`, and its memory from `memory`."""
+    async def listen(self, path: Path, memory: socket.socket) -> None:
+        """Have a QEMU that waits for a machine take its disk at a socket at `path`, and its memory from `memory`."""
         server = socket.socket(socket.AF_UNIX)
-        server.bind(str(place))
+        server.bind(str(path))
         server.listen(1)
         await self._give("disk", server)
         await self._ask("nbd-server-start", {"addr": {"type": "fd", "data": {"str": "disk"}}})

@@ -55,6 +55,8 @@ def test_a_leader_with_a_hung_disk_is_replaced() -> None:
 def test_a_hung_disk_on_an_idle_leader_is_no_reason_to_leave() -> None:
     world = World(3)
     leader = world.elect(1)
+    world.run(200)
+    world.slow_disks.add(1)
     world.run(5000)
     assert leader.role is RaftRole.LEADER
 

@@ -6,7 +6,6 @@ once. Must hold no behaviour beyond small adapters between parts.
 
 from __future__ import annotations
 
-import logging
 from collections.abc import Awaitable, Callable
 from functools import partial
 
@@ -46,8 +45,6 @@ from incus_actors.state.database import Database
 
 with lazy.imports():
     from incus_actors.services.cluster.evacuation import Moves
-
-log = logging.getLogger(__name__)
 
 
 class Parts(Struct):

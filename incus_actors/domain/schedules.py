@@ -24,13 +24,6 @@ CHARACTERS_MAX: Final = 1000  #: each is looked at every minute, for every insta
 STARTUP: Final = "@startup"
 
 
-def check(schedule: str) -> None:
-    """Raise ValueError for a schedule that can't be read; "" is none."""
-    moment = datetime(2000, 1, 1)  # noqa: DTZ001 - only read, never compared
-    for expression in _expressions(schedule):
-        _matches(expression, moment)
-
-
 def at_startup(schedule: str) -> bool:
     """Return whether it asks for something at the start of the server."""
     return STARTUP in [word.strip() for word in schedule.split(",")]

@@ -16,7 +16,7 @@ import socket
 import subprocess
 import sys
 from collections import Counter
-from collections.abc import Awaitable, Callable, Iterable, Sequence
+from collections.abc import Iterable, Sequence
 from contextvars import ContextVar
 from pathlib import Path
 from types import TracebackType
@@ -270,25 +270,20 @@ async def run_helper(
     arguments: Sequence[str],
     fields: Iterable[Field],
     *,
-    on_message: Callable[[dict[str, str]], None | Awaitable[None]] | None = None,
     timeout_s: float = 60.0,
     spare: Conversation | None = None,
 ) -> dict[str, str]:
-    """Run a helper of ours to its end; return its last message as a mapping. `spare`: the same one, started before (spares.py).
+    """Run a helper of ours to its end; return its answer as a mapping. `spare`: the same one, started before (spares.py).
 
-    A message with the key "error" raises DriverError with that text (and "log" as excerpt); a message with
-    "progress" goes to `on_message`. Cancelling kills the helper.
+    A message with the key "error" raises DriverError with that text (and "log" as excerpt). Cancelling kills the helper.
     """
     begun = spare or await Conversation.begin(helper_argv(name, *arguments))
     async with asyncio.timeout(timeout_s), begun as talk:
         talk.send(fields)
-        while (message := await talk.receive()) is not None:
+        if (message := await talk.receive()) is not None:
             answer = dict(message)
             if "error" in answer:
                 raise DriverError(answer["error"], log_excerpt=answer.get("log", ""))
-            if "progress" not in answer:
-                return answer
-            if on_message is not None and (result := on_message(answer)) is not None:
-                await result
+            return answer
         code = await talk.finish()
     raise DriverError(f"The helper {name} {' '.join(arguments)} ended without an answer (exit code {code})")

@@ -14,12 +14,12 @@ _FALLBACK = (1_000_000, 1_000_000_000)  #: what Incus takes on a machine without
 SIZE_MIN = 65_536
 
 
-def parse_sub_ids(text: str, owners: tuple[str, ...] = ("root", "0")) -> list[tuple[int, int]]:
+def parse_sub_ids(text: str) -> list[tuple[int, int]]:
     """Return (first id, count) for each line `owner:first:count`; other lines are ignored."""
     ranges = []
     for line in text.splitlines():
         parts = line.split(":")
-        if len(parts) == 3 and parts[0] in owners and parts[1].isdecimal() and parts[2].strip().isdecimal():
+        if len(parts) == 3 and parts[0] in ("root", "0") and parts[1].isdecimal() and parts[2].strip().isdecimal():
             ranges.append((int(parts[1]), int(parts[2])))
     return ranges
 

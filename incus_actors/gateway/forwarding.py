@@ -116,7 +116,6 @@ class Forwarder:
         accepted: Callable[[], Collection[str]],
         offline: Callable[[int], str] = lambda _member_id: "",
         detours: Detours | None = None,
-        connect_timeout_s: float = CONNECT_TIMEOUT_S,
     ) -> None:
         self._address_of = address_of
         self._make_context = context
@@ -124,7 +123,6 @@ class Forwarder:
         self._accepted = accepted
         self._offline = offline
         self.detours = detours
-        self._connect_timeout_s = connect_timeout_s
         self._session: aiohttp.ClientSession | None = None
         self._spares = SpareConnections(self._dial)
         self._handshakes = Handshakes()
@@ -150,7 +148,7 @@ class Forwarder:
                 use_dns_cache=False,
                 socket_factory=keepalive_socket,
             )
-            timeout = aiohttp.ClientTimeout(total=None, sock_connect=self._connect_timeout_s)
+            timeout = aiohttp.ClientTimeout(total=None, sock_connect=CONNECT_TIMEOUT_S)
             self._session = aiohttp.ClientSession(
                 connector=connector, timeout=timeout, auto_decompress=False, cookie_jar=aiohttp.DummyCookieJar()
             )
@@ -317,7 +315,7 @@ class Forwarder:
         """Raises MemberError."""
         url = URL(f"https://{address}")
         try:
-            async with self._handshakes.turn(address), asyncio.timeout(self._connect_timeout_s):
+            async with self._handshakes.turn(address), asyncio.timeout(CONNECT_TIMEOUT_S):
                 reader, writer = await asyncio.open_connection(
                     url.host, url.port, ssl=self.tls(), limit=_CHUNK_BYTES, ssl_shutdown_timeout=2.0
                 )

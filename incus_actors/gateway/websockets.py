@@ -60,14 +60,14 @@ async def accept_websocket(request: web.Request) -> web.WebSocketResponse:
 
 
 @contextlib.asynccontextmanager
-async def keepalive(ws: web.WebSocketResponse, *, interval_s: float = KEEPALIVE_S) -> AsyncIterator[None]:
-    """Ping with the payload "keepalive" at once and then every `interval_s`, as long as the block runs."""
+async def keepalive(ws: web.WebSocketResponse) -> AsyncIterator[None]:
+    """Ping with the payload "keepalive" at once and then every KEEPALIVE_S, as long as the block runs."""
 
     async def ping() -> None:
         with contextlib.suppress(ConnectionError):
             while not ws.closed:
                 await ws.ping(KEEPALIVE)
-                await asyncio.sleep(interval_s)
+                await asyncio.sleep(KEEPALIVE_S)
 
     task = spawn(ping(), name="websocket keepalive")
     try:
@@ -106,12 +106,11 @@ class OperationSocket:
         """Send one binary frame; waits while the peer is slow. Raises ConnectionError when it is gone."""
         await self.ws.send_bytes(data)
 
-    async def finish(self, *, marker: bool = True) -> None:
+    async def finish(self) -> None:
         """End the stream: the empty text frame, then close without a close frame once the peer has read it all."""
         if self._released.is_set():
             return
-        if marker:
-            await self._mark()
+        await self._mark()
         self._released.set()
 
     async def _mark(self) -> None:

@@ -42,9 +42,8 @@ class _Visit(Struct):
 class Crowd:
     """By file descriptor. `cut_off(reason)` is told of each connection that is broken."""
 
-    def __init__(self, cut_off: Callable[[str], None], *, strangers_max: int = STRANGERS_MAX) -> None:
+    def __init__(self, cut_off: Callable[[str], None]) -> None:
         self._cut_off = cut_off
-        self._strangers_max = strangers_max
         self._visits: dict[int, _Visit] = {}
 
     def event(self, event: int, fd: int) -> None:
@@ -52,7 +51,7 @@ class Crowd:
         if event == zmq.EVENT_ACCEPTED:
             self._visits[fd] = _Visit(peer_of(fd))
             strangers = [number for number, visit in self._visits.items() if not visit.known]
-            if len(strangers) > self._strangers_max:
+            if len(strangers) > STRANGERS_MAX:
                 self._break(strangers[0], "too many connections that say nothing")
         elif event == zmq.EVENT_DISCONNECTED:
             self._visits.pop(fd, None)

@@ -82,7 +82,7 @@ def _general_name(host: str) -> GeneralName:
         return x509.DNSName(host)
 
 
-def make_certificate(host: str, *, user: str = "root", small: bool = False) -> tuple[str, str]:
+def make_certificate(host: str, *, small: bool = False) -> tuple[str, str]:
     """Return (certificate, key) as PEM: self-signed ECDSA P-384, ten years, for one name or address (docs/rest-api.md 1). `small`: P-256,
     for many connections within this machine. A machine without a name is "localhost": the stock client refuses a server without one.
 
@@ -98,7 +98,7 @@ def make_certificate(host: str, *, user: str = "root", small: bool = False) -> t
     subject = x509.Name(
         [
             x509.NameAttribute(NameOID.ORGANIZATION_NAME, "Linux Containers"),
-            x509.NameAttribute(NameOID.COMMON_NAME, f"{user}@{host}"[:64]),
+            x509.NameAttribute(NameOID.COMMON_NAME, f"root@{host}"[:64]),
         ]
     )
     now = datetime.datetime.now(datetime.UTC)

@@ -7,7 +7,6 @@ which is why it is not the control lane, and never queue without bound.
 from __future__ import annotations
 
 import asyncio
-import logging
 from collections.abc import Callable
 from typing import Protocol
 
@@ -19,8 +18,6 @@ from incus_actors.transport.frames import ActorFrame, decode_frame, encode_frame
 from incus_actors.transport.keys import CurveKeys
 from incus_actors.transport.lane import Lane
 from incus_actors.transport.options import LaneOptions
-
-log = logging.getLogger(__name__)
 
 KIND_ACTOR = 2
 HANDED_OVER_MAX = 64  #: Raft messages on their way from the consensus thread; more are dropped (Raft repairs that)

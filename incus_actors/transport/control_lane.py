@@ -7,7 +7,6 @@ large for it goes out through a hand-over to the bulk lane. Must never let a mem
 from __future__ import annotations
 
 import asyncio
-import logging
 from collections.abc import Callable, Collection, Iterable, Sequence
 from typing import TypeVar
 
@@ -24,7 +23,6 @@ from incus_actors.transport.tally import Tally
 
 T = TypeVar("T")
 
-log = logging.getLogger(__name__)
 
 KIND_RAFT = 1
 

@@ -22,6 +22,7 @@ SUNDAY = datetime(2026, 3, 1, 0, 0, tzinfo=UTC)  # a first of the month, too
         ("*/15 * * * *", SUNDAY.replace(minute=46), False),
         ("5-10/5 3,4 * mar sun", SUNDAY.replace(hour=4, minute=10), True),
         ("5-10/5 3,4 * mar sun", SUNDAY.replace(hour=5, minute=10), False),
+        ("*/5 1-3 ? jan-mar mon,wed", SUNDAY.replace(day=2, hour=1, minute=5), True),
         ("30/10 * * * *", SUNDAY.replace(minute=50), True),
         ("0 0 * * 7", SUNDAY, True),
         ("0 0 * * 1-5", SUNDAY, False),
@@ -36,8 +37,6 @@ SUNDAY = datetime(2026, 3, 1, 0, 0, tzinfo=UTC)  # a first of the month, too
         ("@yearly", SUNDAY.replace(month=1), True),
         ("@never", SUNDAY, False),
         ("@startup", SUNDAY, False),
-        ("nonsense", SUNDAY, False),
-        ("99 * * * *", SUNDAY, False),
         pytest.param("* * * * " + "1," * 50_000 + "0", SUNDAY, False, id="what costs a second of every minute"),
     ],
 )
@@ -50,14 +49,8 @@ def test_startup():
     assert not schedules.at_startup("@daily")
 
 
-@pytest.mark.parametrize("schedule", ["", "@daily", "0 0 * * *", "*/5 1-3 ? jan-mar mon,wed"])
-def test_what_can_be_read(schedule):
-    schedules.check(schedule)
-
-
 @pytest.mark.parametrize(
     "schedule", ["x", "60 * * * *", "* * 0 * *", "5-1 * * * *", "*/0 * * * *", "* * * *", "-1 * * * *"]
 )
-def test_what_cannot(schedule):
-    with pytest.raises(ValueError, match="Invalid schedule"):
-        schedules.check(schedule)
+def test_what_cannot_be_read_is_never_due(schedule):
+    assert not any(schedules.due(schedule, SUNDAY.replace(minute=minute)) for minute in range(60))

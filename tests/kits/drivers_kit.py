@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import subprocess
-from collections.abc import AsyncIterator, Iterable
+from collections.abc import AsyncIterator
 from dataclasses import dataclass, field
 from pathlib import Path
 
@@ -102,8 +102,3 @@ def groups_naming(name: str) -> list[Path]:
         ["find", "/sys/fs/cgroup", "-type", "d", "-name", name], capture_output=True, text=True, check=False
     )
     return [Path(line) for line in done.stdout.splitlines()]
-
-
-def first(items: Iterable[str], default: str = "") -> str:
-    """Return the first of some."""
-    return next(iter(items), default)

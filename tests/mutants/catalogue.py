@@ -37,13 +37,3 @@ def judge(bug: Mutant, name: str) -> Outcome:
 def catches(outcome: Outcome) -> bool:
     """Return whether the script has failed because of the bug, and not because the mutation is nonsense."""
     return not outcome.passed and not outcome.error and not any(crash in outcome.text for crash in CRASHES)
-
-
-def catchers(bug: Mutant) -> list[str]:
-    """Return the names of all scripts that catch this bug."""
-    with switched_on(bug):
-        return [
-            str(path.relative_to(SCRIPTS).with_suffix(""))
-            for path in sorted(SCRIPTS.rglob("*.txt"))
-            if catches(run_file(path))
-        ]

@@ -6,7 +6,6 @@ it. Must never restart by itself what has failed fatally: going on could break a
 
 from __future__ import annotations
 
-import logging
 from collections.abc import Callable
 from typing import Protocol
 
@@ -14,8 +13,6 @@ from msgspec import Struct
 
 from incus_actors.actors.runtime.actor import Actor, ChildSpec
 from incus_actors.consensus.api import ConsensusStatus
-
-log = logging.getLogger(__name__)
 
 PATH = "raft"
 

@@ -35,8 +35,7 @@ def library_directory() -> Path | None:
 class NetworkHelper:
     """One per daemon. `call` may be used by many tasks; they take turns."""
 
-    def __init__(self, *, idle_s: float = IDLE_S) -> None:
-        self._idle_s = idle_s
+    def __init__(self) -> None:
         self._turn = asyncio.Lock()
         self._talk: Conversation | None = None
         self._idle: asyncio.TimerHandle | None = None
@@ -98,7 +97,7 @@ class NetworkHelper:
 
     def _rest(self) -> None:
         if self._talk is not None:
-            self._idle = asyncio.get_running_loop().call_later(self._idle_s, self._idle_end)
+            self._idle = asyncio.get_running_loop().call_later(IDLE_S, self._idle_end)
 
     def _idle_end(self) -> None:
         self._idle = None

@@ -23,8 +23,7 @@ CONSOLE: Final = "console.log"
 class LogKeeper:
     """Looks at the logs of running machines from time to time; at none when there are none."""
 
-    def __init__(self, *, every_s: float = EVERY_S) -> None:
-        self._every_s = every_s
+    def __init__(self) -> None:
         self._files: set[Path] = set()
         self._timer: asyncio.TimerHandle | None = None
 
@@ -44,7 +43,7 @@ class LogKeeper:
         """Keep the log of a running machine short from now on."""
         self._files.add(spec.log_dir / CONSOLE)
         if self._timer is None:
-            self._timer = asyncio.get_running_loop().call_later(self._every_s, self._look)
+            self._timer = asyncio.get_running_loop().call_later(EVERY_S, self._look)
 
     def rest(self) -> None:
         """No machine runs."""
@@ -54,7 +53,7 @@ class LogKeeper:
             self._timer = None
 
     def _look(self) -> None:
-        self._timer = asyncio.get_running_loop().call_later(self._every_s, self._look)
+        self._timer = asyncio.get_running_loop().call_later(EVERY_S, self._look)
         for path in tuple(self._files):
             try:
                 shorten(path)

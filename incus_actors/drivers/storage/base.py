@@ -157,13 +157,7 @@ class StorageDriver(Protocol):
         starts no program. Raises DriverError."""
 
     async def copy_volume(
-        self,
-        source: VolumeSpec,
-        target: VolumeSpec,
-        snapshots: Sequence[str] = (),
-        *,
-        snapshot: str = "",
-        progress: Progress | None = None,
+        self, source: VolumeSpec, target: VolumeSpec, snapshots: Sequence[str] = (), *, snapshot: str = ""
     ) -> None:
         """Copy within a pool, as cheaply as possible: the volume as it is, or as this `snapshot` of it was. Raises DriverError if the target is
         there."""

@@ -220,13 +220,7 @@ class PathStorage(PathTrees):
         return None
 
     async def copy_volume(
-        self,
-        source: VolumeSpec,
-        target: VolumeSpec,
-        snapshots: Sequence[str] = (),
-        *,
-        snapshot: str = "",
-        progress: Progress | None = None,
+        self, source: VolumeSpec, target: VolumeSpec, snapshots: Sequence[str] = (), *, snapshot: str = ""
     ) -> None:
         """See StorageDriver."""
         path = self.volume_path(target)

@@ -12,7 +12,7 @@ from incus_actors.errors import BadRequestError
 DEFAULT_PORT = 8443
 
 
-def split_host_port(address: str, default_port: int = DEFAULT_PORT) -> tuple[str, int]:
+def split_host_port(address: str) -> tuple[str, int]:
     """Return host and port of "host", "host:port", "[v6]:port", ":port" (host ""). Raises BadRequestError."""
     text = address.strip()
     if text.startswith("["):
@@ -26,7 +26,7 @@ def split_host_port(address: str, default_port: int = DEFAULT_PORT) -> tuple[str
         host, _, port_text = text.partition(":")
     if port_text and not (port_text.isascii() and port_text.isdigit() and 0 < int(port_text) < 65536):
         raise BadRequestError(f"Invalid address: {address}")
-    return host, int(port_text) if port_text else default_port
+    return host, int(port_text) if port_text else DEFAULT_PORT
 
 
 def join_host(host: str, port: int) -> str:

@@ -115,11 +115,9 @@ class WarningService:
         await self._change(transactions.delete_warning(uuid_))
         self._lifecycle("warning-deleted", url_of("warnings", uuid_), caller=caller)
 
-    async def raised(
-        self, kind: WarningKind, message: str, *, member_id: int | None = None, project_id: int | None = None
-    ) -> None:
+    async def raised(self, kind: WarningKind, message: str, *, member_id: int | None = None) -> None:
         """Warn once more of `kind`. Raises UnavailableError without a quorum."""
-        occurrence = Occurrence(kind.value.code, message, member_id, project_id)
+        occurrence = Occurrence(kind.value.code, message, member_id)
         await commit(self._consensus, transactions.raise_warning(occurrence, str(uuid.uuid4()), self._now()))
 
     async def resolved(self, kind: WarningKind, *, member_id: int | None = None) -> None:

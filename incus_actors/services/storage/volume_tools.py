@@ -6,7 +6,6 @@ another member.
 
 from __future__ import annotations
 
-import logging
 from collections.abc import Iterable, Mapping
 from datetime import UTC, datetime
 from typing import Any
@@ -41,7 +40,6 @@ from incus_actors.state.transactions.volumes import NewSnapshot
 with lazy.imports():
     from incus_actors.actors.storage.plans import Fill
 
-_log = logging.getLogger(__name__)
 
 WORK_S = 24 * 3600.0  #: the longest that copying a volume may take
 NOT_FOUND = "Storage pool volume not found"

@@ -15,7 +15,6 @@ class ForwardRow(msgspec.Struct, frozen=True):
     """One forward; `node_id`: the member that has it."""
 
     id: int
-    network_id: int
     node_id: int
     listen_address: str
     description: str
@@ -43,15 +42,14 @@ def forwards(db: Reader, network_id: int, node_id: int | None = None) -> list[Fo
     return [
         ForwardRow(
             id=row[0],
-            network_id=row[1],
-            node_id=row[2],
-            listen_address=row[3],
-            description=row[4],
-            ports=msgspec.json.decode(row[5], type=list[NetworkForwardPort]),
+            node_id=row[1],
+            listen_address=row[2],
+            description=row[3],
+            ports=msgspec.json.decode(row[4], type=list[NetworkForwardPort]),
             config=config.get(row[0], {}),
         )
         for row in db.query(
-            "SELECT id, network_id, node_id, listen_address, description, ports FROM networks_forwards"
+            "SELECT id, node_id, listen_address, description, ports FROM networks_forwards"
             f" WHERE network_id = ?{here} ORDER BY listen_address, node_id",
             parameters,
         )

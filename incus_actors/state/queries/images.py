@@ -150,7 +150,6 @@ class AliasRecord(Struct, frozen=True):
     """An alias and its row ids."""
 
     id: int
-    image_id: int
     project_id: int
     alias: ImageAlias
     public: bool  #: whether its image is
@@ -171,7 +170,6 @@ def _aliases(db: Reader, where: str, params: tuple[Value, ...]) -> list[AliasRec
     return [
         AliasRecord(
             row["id"],
-            row["image_id"],
             row["project_id"],
             ImageAlias(
                 description=row["description"],
@@ -182,7 +180,7 @@ def _aliases(db: Reader, where: str, params: tuple[Value, ...]) -> list[AliasRec
             bool(row["public"]),
         )
         for row in db.query(
-            "SELECT a.id, a.image_id, a.project_id, a.name, a.description, i.fingerprint, i.type, i.public FROM images_aliases a"
+            "SELECT a.id, a.project_id, a.name, a.description, i.fingerprint, i.type, i.public FROM images_aliases a"
             f" JOIN images i ON i.id = a.image_id WHERE {where} ORDER BY a.name",
             params,
         )
@@ -254,13 +252,3 @@ def minimal_replica(db: Reader) -> int:
         return int(value) if value else 3
     except ValueError:
         return 3
-
-
-def using_profile(db: Reader, profile_id: int) -> list[tuple[str, str]]:
-    """Return (project, fingerprint) of the images that name a profile (for `used_by`)."""
-    rows = db.query(
-        "SELECT p.name, i.fingerprint FROM images_profiles ip JOIN images i ON i.id = ip.image_id"
-        " JOIN projects p ON p.id = i.project_id WHERE ip.profile_id = ? ORDER BY p.name, i.fingerprint",
-        (profile_id,),
-    )
-    return [(row[0], row[1]) for row in rows]

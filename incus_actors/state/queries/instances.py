@@ -7,7 +7,7 @@ routing; give it a `Database.snapshot()` when several reads must agree.
 from __future__ import annotations
 
 from collections.abc import Collection, Iterable, Iterator, Mapping
-from typing import Final, TypeVar
+from typing import Final
 
 from msgspec import Struct
 
@@ -35,7 +35,6 @@ from incus_actors.state.schema import STANDALONE_NAME
 
 Config = dict[str, str]
 Devices = dict[str, dict[str, str]]
-K = TypeVar("K")
 
 
 class InstanceRecord(Struct, frozen=True, weakref=True):

@@ -17,8 +17,6 @@ from incus_actors.drivers.base import DriverError
 from incus_actors.errors import MemberError
 from incus_actors.tasks import spawn
 
-DAY = 86400
-
 
 @pytest.fixture
 async def pair(tmp_path):

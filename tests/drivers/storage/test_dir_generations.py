@@ -23,7 +23,7 @@ pytestmark = pytest.mark.skipif(os.geteuid() != 0, reason="keeps owners: run as 
 
 POOL = PoolSpec("p")
 C1 = VolumeSpec(POOL, "c1")
-ME, OTHER = 1, 2
+OTHER = 2
 
 
 class Side:

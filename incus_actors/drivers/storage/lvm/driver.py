@@ -211,13 +211,7 @@ class LvmStorage(LvmPools):
         return None
 
     async def copy_volume(
-        self,
-        source: VolumeSpec,
-        target: VolumeSpec,
-        snapshots: Sequence[str] = (),
-        *,
-        snapshot: str = "",
-        progress: Progress | None = None,
+        self, source: VolumeSpec, target: VolumeSpec, snapshots: Sequence[str] = (), *, snapshot: str = ""
     ) -> None:
         """Copy within a pool by thin snapshots. Raises DriverError if the target is there."""
         origin = self._name(source, snapshot) if snapshot else self._name(source)

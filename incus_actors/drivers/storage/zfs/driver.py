@@ -157,13 +157,7 @@ class ZfsStorage(ZfsPools):
         return None
 
     async def copy_volume(
-        self,
-        source: VolumeSpec,
-        target: VolumeSpec,
-        snapshots: Sequence[str] = (),
-        *,
-        snapshot: str = "",
-        progress: Progress | None = None,
+        self, source: VolumeSpec, target: VolumeSpec, snapshots: Sequence[str] = (), *, snapshot: str = ""
     ) -> None:
         """Copy within a pool by sending and receiving: a clone would keep its source from ever going."""
         async with self.receiver(target, ZFS) as receiver:

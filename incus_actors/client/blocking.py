@@ -52,7 +52,7 @@ class _Loop:
     def each(self, items: AsyncIterator[T]) -> Iterator[T]:
         """Give the items as they come."""
 
-        async def following() -> tuple[T] | None:
+        async def next_item() -> tuple[T] | None:
             try:
                 return (await anext(items),)
             except StopAsyncIteration:
@@ -60,7 +60,7 @@ class _Loop:
 
         self._followed.append(items)
         try:
-            while (found := self.run(following())) is not None:
+            while (found := self.run(next_item())) is not None:
                 yield found[0]
         finally:
             if items in self._followed:  # else it was closed with everything

@@ -69,7 +69,7 @@ class Instance(msgspec.Struct, frozen=True):
         """Run a command and return how it ended, whatever its exit status. After `deadline_s` it is killed, and OperationFailedError raised."""
         body = {"environment": dict(environment or {}), "cwd": cwd, "user": user, "group": group}
         async with _within(deadline_s, command[0]):
-            return await execute(self.cluster, (self.project, self.name), list(command), stdin, body)
+            return await execute(self.cluster, self.project, self.name, list(command), stdin, body)
 
     async def start(self) -> None:
         """Start it."""

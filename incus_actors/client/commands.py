@@ -103,11 +103,10 @@ class _Command:
 
 
 async def execute(
-    cluster: Cluster, place: tuple[str, str], command: list[str], stdin: bytes, more: dict[str, Any]
+    cluster: Cluster, project: str, name: str, command: list[str], stdin: bytes, more: dict[str, Any]
 ) -> Result:
-    """Run a command in the instance at `place` (project, name); who no longer waits for it ends it. Raises RefusedError, OperationFailedError,
+    """Run a command in an instance; who no longer waits for it ends it. Raises RefusedError, OperationFailedError,
     DisconnectedError."""
-    project, name = place
     body = {"command": command, "wait-for-websocket": True, "interactive": False, **more}
     # Input needs a stream of its own: behind some that the command doesn't read, the member would not see that we have left
     query = {} if stdin else {_JOINED: "true"}

@@ -64,12 +64,12 @@ async def _one_by_one(source: Path, instance: Instance, target: PurePosixPath) -
         await _directory(instance, parent, 0o755)
     turns = asyncio.Semaphore(AT_ONCE)
 
-    async def one(path: Path, place: PurePosixPath) -> None:
+    async def one(path: Path, target: PurePosixPath) -> None:
         async with turns:
             if path.is_symlink():
-                await instance.write(str(place), str(path.readlink()).encode(), kind="symlink")
+                await instance.write(str(target), str(path.readlink()).encode(), kind="symlink")
             else:
-                await push_path(path, instance, str(place))
+                await push_path(path, instance, str(target))
 
     for folder, folders, files in os.walk(source):
         inside = target / PurePosixPath(Path(folder).relative_to(source))
@@ -81,9 +81,9 @@ async def _one_by_one(source: Path, instance: Instance, target: PurePosixPath) -
                 group.create_task(one(Path(folder) / name, inside / name))
 
 
-async def _directory(instance: Instance, place: PurePosixPath, mode: int) -> None:
+async def _directory(instance: Instance, target: PurePosixPath, mode: int) -> None:
     try:
-        await instance.write(str(place), b"", kind="directory", mode=mode)
+        await instance.write(str(target), b"", kind="directory", mode=mode)
     except RefusedError as refusal:
         if "exist" not in str(refusal).lower():
             raise

@@ -116,7 +116,7 @@ class ConsensusRuntime(Consensus):
     # Life
 
     async def start(self) -> None:
-        """Open the database and take part. Raises LogLockedError, AmnesiaError, LogDamagedError, OSError..."""
+        """Open the database and take part. Raises LogLockedError, AmnesiaError, LogFileDamagedError, OSError..."""
         if self._engine is not None:
             raise RuntimeError("already started")
         bootstrap.finish_replacement(self.directory)

@@ -28,12 +28,12 @@ _HEADER: Final = struct.Struct("<4sIII")  #: of a .pyc: magic, flags, time and s
 def keep(package: ModuleType) -> None:
     """Have the modules of `package` imported from now on as they are now. Takes 10 ms if they are compiled. Raises OSError."""
     file = tempfile.TemporaryFile(dir=_PLACE if os.access(_PLACE, os.W_OK) else None)  # noqa: SIM115 - until we end
-    places = {}
+    extents = {}
     for name, path in _modules(package.__name__, package.__path__[0]):
         if name not in sys.modules:
-            places[name] = path, file.tell(), file.write(_compiled(name, path))
+            extents[name] = path, file.tell(), file.write(_compiled(name, path))
     file.flush()
-    sys.meta_path.insert(0, _Finder(file, places))
+    sys.meta_path.insert(0, _Finder(file, extents))
 
 
 def _modules(package: str, directory: str) -> Iterator[tuple[str, str]]:
@@ -59,16 +59,16 @@ def _compiled(name: str, path: str) -> bytes:
 
 
 class _Finder:
-    """`places`: module → its source, and where its code begins in `file` and how long it is."""
+    """`extents`: module → its source, and where its code begins in `file` and how long it is."""
 
-    def __init__(self, file: IO[bytes], places: dict[str, tuple[str, int, int]]) -> None:
+    def __init__(self, file: IO[bytes], extents: dict[str, tuple[str, int, int]]) -> None:
         self._file = file
-        self._places = places
+        self._extents = extents
 
     def find_spec(self, name: str, _path: object = None, _target: object = None, /) -> ModuleSpec | None:
-        if name not in self._places:
+        if name not in self._extents:
             return None
-        path, offset, size = self._places[name]
+        path, offset, size = self._extents[name]
         return spec_from_file_location(name, path, loader=_Loader(name, path, self._file.fileno(), offset, size))
 
 
@@ -77,7 +77,7 @@ class _Loader(SourceFileLoader):
 
     def __init__(self, name: str, path: str, descriptor: int, offset: int, size: int) -> None:
         super().__init__(name, path)
-        self._place = descriptor, size, offset
+        self._extent = descriptor, size, offset
 
     def path_stats(self, path: str) -> Mapping[str, int]:
         return {"mtime": 0, "size": 0}
@@ -85,4 +85,4 @@ class _Loader(SourceFileLoader):
     def get_data(self, path: str) -> bytes:
         if path == self.path:  # the source, for a traceback
             return super().get_data(path)
-        return _HEADER.pack(MAGIC_NUMBER, 0, 0, 0) + os.pread(*self._place)
+        return _HEADER.pack(MAGIC_NUMBER, 0, 0, 0) + os.pread(*self._extent)

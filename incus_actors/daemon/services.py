@@ -15,7 +15,7 @@ from incus_actors.daemon.cluster_hooks import DaemonHooks
 from incus_actors.daemon.shared import Shared
 from incus_actors.daemon.state_setup import own_architecture
 from incus_actors.gateway.operations import new_operation_id
-from incus_actors.gateway.scriptlet_facts import MemberFacts
+from incus_actors.gateway.scriptlet_facts import ScriptletFacts
 from incus_actors.gateway.volume_transfer import MemberVolumes
 from incus_actors.model.api_extensions import API_EXTENSIONS
 from incus_actors.security import script_keys
@@ -63,7 +63,7 @@ def build_services(
     server = _server(shared, cluster, config)
     instances, images = _instances(shared, host, cluster, config)
     _note_starts(host, instances)
-    facts = lazy.built(MemberFacts, shared.forwarder, shared.routing, cluster.members, server)
+    facts = lazy.built(ScriptletFacts, shared.forwarder, shared.routing, cluster.members, server)
     instances.placer.scriptlet = lazy.built(PlacementScriptlet, host, cluster.members, facts)
     networks, network_changes, network_acls, network_forwards, network_leases = network_use_cases.build(
         consensus=consensus,

@@ -25,8 +25,8 @@ if TYPE_CHECKING:
 ANSWER_S: Final = 5.0
 
 
-class MemberFacts:
-    """See services.instances.scriptlet.MemberFacts."""
+class ScriptletFacts:
+    """See services.instances.scriptlet.FactsSource."""
 
     def __init__(
         self, forwarder: Forwarder, routing: Routing, members: MembersService, server: ServerInfoService

@@ -30,7 +30,7 @@ class VolumeSource(msgspec.Struct, kw_only=True):
     location: str = ""
 
 
-class LostVolume(msgspec.Struct, kw_only=True):
+class UnknownVolume(msgspec.Struct, kw_only=True):
     """A volume that a pool has and the database doesn't know, as `incus admin recover` lists it; `type`: volume, or that of an instance."""
 
     name: str
@@ -43,7 +43,7 @@ class LostVolume(msgspec.Struct, kw_only=True):
 class Recoverable(msgspec.Struct, kw_only=True):
     """What `incus admin recover` could bring back, and what must be there for that."""
 
-    volumes: list[LostVolume] = msgspec.field(name="UnknownVolumes")
+    volumes: list[UnknownVolume] = msgspec.field(name="UnknownVolumes")
     missing: list[str] = msgspec.field(name="DependencyErrors")
 
 

@@ -1,6 +1,6 @@
 """All mutants, and what catches them: the interaction scripts of tests/testing/interaction.
 
-Owns the list and the judgement of one mutant; used by test_mutants.py and by `python -m tests.mutants`.
+Owns the list and the judgement of one mutant; used by test_mutants.py.
 """
 
 from __future__ import annotations

@@ -60,7 +60,7 @@ TARGETS: Final = 3  #: so many members are tried for one instance
 
 
 Choose = Callable[[InstanceRecord, Sequence[int]], Awaitable[int | None]]
-Place = tuple[int, int]  #: the member that has an instance, and in which epoch
+Location = tuple[int, int]  #: the member that has an instance, and in which epoch
 
 
 async def _no_choice(_record: InstanceRecord, _members: Sequence[int]) -> None:
@@ -229,7 +229,7 @@ class EvacuationPlans:
 
         Who has gone and is here again, because nobody began it where it went, has another turn, also if it was back before the next look.
         """
-        seen: dict[int, list[Place]] = {}  #: instance → where it was at each of its turns
+        seen: dict[int, list[Location]] = {}  #: instance → where it was at each of its turns
         failures: list[str] = []
 
         async def one(record: InstanceRecord) -> None:
@@ -244,7 +244,7 @@ class EvacuationPlans:
 
         while self.is_ours(work):
             await self._host.certain()  # others' machines may have written what this one has not applied yet
-            places = {record.id: (record, self._place(record)) for record in waiting()}
+            places = {record.id: (record, self._location(record)) for record in waiting()}
             todo = {one: record for one, (record, place) in places.items() if _has_turn(place, seen.get(one, []))}
             if not todo:
                 break
@@ -256,7 +256,7 @@ class EvacuationPlans:
             await asyncio.gather(*(one(record) for record in records))
         return failures
 
-    def _place(self, record: InstanceRecord) -> Place:
+    def _location(self, record: InstanceRecord) -> Location:
         standing = leases.standing(self._host.database(), record.id)
         return record.node_id, 0 if standing is None else standing.epoch
 
@@ -367,8 +367,8 @@ def _ran(record: InstanceRecord) -> bool:
     return record.config.get("volatile.last_state.power") == "RUNNING"
 
 
-def _has_turn(place: Place, before: Sequence[Place]) -> bool:
-    return before[-1:] != [place] and len(before) < TURNS
+def _has_turn(location: Location, before: Sequence[Location]) -> bool:
+    return before[-1:] != [location] and len(before) < TURNS
 
 
 def _from(record: InstanceRecord, member: str) -> bool:

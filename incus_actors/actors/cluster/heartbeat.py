@@ -79,7 +79,7 @@ class Farewell(msgspec.Struct, frozen=True, array_like=True):
     incarnation: int
 
 
-class MemberHealth(msgspec.Struct):
+class MemberLiveness(msgspec.Struct):
     """What is known of one member. Ages count from `seen_at_s`, on our monotonic clock."""
 
     member_id: int
@@ -115,9 +115,9 @@ class HeartbeatTable:
         self._monotonic_s = monotonic_s
         self._wall_ns = wall_ns
         self._born = (monotonic_s(), wall_ns())
-        self._members: dict[int, MemberHealth] = {}
+        self._members: dict[int, MemberLiveness] = {}
 
-    def record(self, beat: Beat, own_id: int) -> MemberHealth:
+    def record(self, beat: Beat, own_id: int) -> MemberLiveness:
         """Take a beat in; returns what is now known of its sender."""
         now = self._monotonic_s()
         wall_ns = self._wall_ns()
@@ -125,7 +125,7 @@ class HeartbeatTable:
         if health is not None and health.stopped == beat.incarnation:
             return health
         if health is None:
-            health = self._members[beat.member_id] = MemberHealth(beat.member_id, now, wall_ns)
+            health = self._members[beat.member_id] = MemberLiveness(beat.member_id, now, wall_ns)
         else:
             health.intervals_s.append(now - health.seen_at_s)
         health.seen_at_s, health.seen_wall_ns = now, wall_ns
@@ -170,7 +170,7 @@ class HeartbeatTable:
         return health is not None and health.stopped != 0
 
     def _measure(
-        self, health: MemberHealth, beat: Beat, sent_us: int, held_us: int, now_s: float, wall_ns: int
+        self, health: MemberLiveness, beat: Beat, sent_us: int, held_us: int, now_s: float, wall_ns: int
     ) -> None:
         round_trip_us = now_s * 1e6 - sent_us - held_us
         if not 0 <= round_trip_us < 60e6:  # an echo to a daemon that ran here before: another clock's zero
@@ -248,8 +248,8 @@ class HeartbeatTable:
     def watch(self, member_id: int) -> None:
         """Begin to count the silence of a member that has just been added."""
         if member_id not in self._members:
-            self._members[member_id] = MemberHealth(member_id, self._monotonic_s(), self._wall_ns())
+            self._members[member_id] = MemberLiveness(member_id, self._monotonic_s(), self._wall_ns())
 
-    def view(self) -> dict[int, MemberHealth]:
+    def view(self) -> dict[int, MemberLiveness]:
         """Return what is known of each other member; not to be changed."""
         return dict(sorted(self._members.items()))

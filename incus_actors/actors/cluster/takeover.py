@@ -231,7 +231,7 @@ class TakeoverActor(Actor):
 
     async def _compare(self, wanted_of: Mapping[int, Standing]) -> None:
         """Learn how far the copies of instances go that lose their member, where that matters: the newest is to go on, and none that
-        has lost what it had confirmed (R6). Raises ApiError."""
+        has lost what it had confirmed (docs/ha.md R6). Raises ApiError."""
         candidates = takeover_candidates(self._host.database(), self._host.consensus().status())
         there = {one.member_id for one in candidates if one.able}
         reached: dict[tuple[int, int], dict[int, tuple[int, int]]] = {}

@@ -60,21 +60,21 @@ def wanted_copies(record: InstanceRecord, server: Mapping[str, str]) -> int:
 
 
 class Rows(Struct, frozen=True):
-    """What the rows say of the instances that are to have copies, or have some. `places`: instance → who is to have a copy → its state."""
+    """What the rows say of the instances that are to have copies, or have some. `holders`: instance → who is to have a copy → its state."""
 
     instances: Mapping[int, tuple[InstanceRecord, Covered]] = field(default_factory=dict)
-    places: Mapping[int, Mapping[int, str]] = field(default_factory=dict)
+    holders: Mapping[int, Mapping[int, str]] = field(default_factory=dict)
     names: Mapping[int, str] = field(default_factory=dict)
     evacuated: frozenset[int] = frozenset()
 
     def told(self, said: Said) -> dict[int, tuple[InstanceRecord, Covered]]:
         """Return these instances with what their owners have said, by id."""
-        places = {instance_id: dict(members) for instance_id, members in self.places.items()}
+        holders = {instance_id: dict(members) for instance_id, members in self.holders.items()}
         # A pool that all members share has no rows for those who only want copies
         for instance_id, member in said.ages:
             known = self.instances.get(instance_id)
             if known is not None and known[0].node_id != member:  # else that was said before it was taken over
-                places.setdefault(instance_id, {}).setdefault(member, "kept")
+                holders.setdefault(instance_id, {}).setdefault(member, "kept")
         found = {}
         for instance_id, (record, view) in self.instances.items():
             copies = tuple(
@@ -85,7 +85,7 @@ class Rows(Struct, frozen=True):
                     said.problems.get((instance_id, member), ""),
                     member in self.evacuated,
                 )
-                for member, state in sorted(places.get(instance_id, {}).items())
+                for member, state in sorted(holders.get(instance_id, {}).items())
             )
             found[instance_id] = (
                 record,
@@ -102,18 +102,18 @@ class Rows(Struct, frozen=True):
 
 def wanting(snapshot: Reader, storage: Mapping[str, StorageDriver]) -> Rows:
     """Return what the rows say now. `storage`: the drivers here."""
-    places: dict[int, dict[int, str]] = {}
+    holders: dict[int, dict[int, str]] = {}
     for row in leases.copies(snapshot):
         if row.member_id != row.owner:
-            places.setdefault(row.instance_id, {})[row.member_id] = row.state
+            holders.setdefault(row.instance_id, {})[row.member_id] = row.state
     server = config.global_config(snapshot)
     healed = heals(server) and leases.any_shared(snapshot)
-    if not places and not healed and not leases.wanted(snapshot, MODE, AUTO, COPY):
+    if not holders and not healed and not leases.wanted(snapshot, MODE, AUTO, COPY):
         return Rows()
     found, pools, volumes = {}, _Pools(snapshot, storage), attached_volumes(snapshot, storage)
     for record in queries.all_of(snapshot):
         wanted = mode(record, server, pools.shared)
-        if wanted != OFF or record.id in places:
+        if wanted != OFF or record.id in holders:
             refusal = tied(record, volumes.of(record), shared=pools.shared(record)) or pools.refusal(record)
             every_ms = pools.every_ms(record)
             view = Covered(
@@ -129,7 +129,7 @@ def wanting(snapshot: Reader, storage: Mapping[str, StorageDriver]) -> Rows:
     evacuated = frozenset(
         facts.id for facts in members if facts.state in (MemberState.EVACUATING, MemberState.EVACUATED)
     )
-    return Rows(found, places, {facts.id: facts.name for facts in members}, evacuated)
+    return Rows(found, holders, {facts.id: facts.name for facts in members}, evacuated)
 
 
 def covered(

@@ -79,7 +79,7 @@ class Download(msgspec.Struct, frozen=True, array_like=True):
 
 
 @remote_message("images.whose")
-class WhoDownloads(msgspec.Struct, frozen=True, array_like=True):
+class FindDownloader(msgspec.Struct, frozen=True, array_like=True):
     """To the leader's: who fetches this? Answer: a member's id; `candidate` if nobody did."""
 
     key: str
@@ -147,7 +147,7 @@ class DownloadsActor(Actor):
         match message:
             case Obtain() | Download():
                 return Later(self._had(message), for_asker=isinstance(message, Obtain))
-            case WhoDownloads(key, candidate):
+            case FindDownloader(key, candidate):
                 return self._claim(key, candidate)
             case DownloadEnded(key, member):
                 if self._claims.get(key, (0, 0.0))[0] == member:
@@ -181,7 +181,7 @@ class DownloadsActor(Actor):
         if leader == self._host.member_id():
             return self._claim(key, candidate)
         try:
-            found = await self._others(leader).ask(WhoDownloads(key, candidate), deadline_s=ASK_S)
+            found = await self._others(leader).ask(FindDownloader(key, candidate), deadline_s=ASK_S)
         except ApiError as error:
             _log.info("who fetches an image can't be asked: %s", error)
             return candidate

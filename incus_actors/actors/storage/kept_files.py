@@ -43,18 +43,18 @@ async def follow(host: Host) -> None:
                     await see_to(host.volume_path(VolumeSpec(pool_spec(pool), "nothing")).parent)
 
 
-async def see_to(place: Path) -> None:
+async def see_to(directory: Path) -> None:
     """Return when something can be moved there, by one of the threads that everybody shares: whoever keeps all of them is ended, too."""
-    trying = asyncio.get_running_loop().run_in_executor(None, _try_to_move, place)
+    trying = asyncio.get_running_loop().run_in_executor(None, _try_to_move, directory)
     while not (await asyncio.wait({trying}, timeout=HELD_S))[0]:
-        mount = mounts.over(place)
+        mount = mounts.over(directory)
         if mount is not None and mount.kind.startswith(_ELSEWHERE):
             await asyncio.wait({trying})
         else:
             await release("files")
 
 
-def _try_to_move(place: Path) -> None:
+def _try_to_move(directory: Path) -> None:
     """Move what isn't there from a directory to the one above."""
     with contextlib.suppress(OSError):
-        (place / _NOTHING).rename(place.parent / _NOTHING)
+        (directory / _NOTHING).rename(directory.parent / _NOTHING)

@@ -163,7 +163,7 @@ def _confirmed(candidate: Candidate, own: str, own_name: str) -> Pairing:
     while True:
         try:
             pairing.confirm(_ask_code(candidate))
-        except joining.RefusedError as problem:
+        except joining.JoinRefusedError as problem:
             if attempt == CODE_ATTEMPTS:
                 raise
             click.echo(f"Invalid input: {problem}\n", err=True)

@@ -37,7 +37,7 @@ class JoiningError(Exception):
     """It cannot go on; the text is what the user reads."""
 
 
-class RefusedError(JoiningError):
+class JoinRefusedError(JoiningError):
     """The cluster does not let us in."""
 
 
@@ -152,7 +152,7 @@ class Introduction:
         self.cluster = tls_client(member.address, expected_der=member.der, certificate=self._pair)
 
     def introduce(self) -> Introduction:
-        """Show our certificate with the token or password; return self. Raises RefusedError, JoiningError."""
+        """Show our certificate with the token or password; return self. Raises JoinRefusedError, JoiningError."""
         stranger = tls_client(self._member.address, expected_der=self._member.der, certificate=None)
         body = {
             "name": self._name,
@@ -169,7 +169,7 @@ class Introduction:
             self._added = True
         except ApiFailureError as failure:
             if failure.status != 409:
-                raise RefusedError(f"Failed to setup trust with the cluster: {failure}") from None
+                raise JoinRefusedError(f"Failed to setup trust with the cluster: {failure}") from None
         except UnreachableError as failure:
             raise JoiningError(str(failure)) from None
         return self

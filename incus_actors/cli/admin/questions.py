@@ -191,7 +191,7 @@ def introduced(decided: Joining) -> joining.Introduction:
         password = asking.ask_password("Cluster trust password: ")
         try:
             return joining.Introduction(decided.member, decided.name, password=password).introduce()
-        except joining.RefusedError as problem:
+        except joining.JoinRefusedError as problem:
             if attempt == PASSWORD_ATTEMPTS:
                 raise
             click.echo(f"Invalid input: {problem}\n", err=True)

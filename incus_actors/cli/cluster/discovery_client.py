@@ -109,7 +109,7 @@ class Pairing:
         try:
             return self._client.request("POST", f"/discovery/1/{step}", body, timeout_s=timeout_s).metadata
         except ApiFailureError as failure:
-            raise joining.RefusedError(str(failure)) from None
+            raise joining.JoinRefusedError(str(failure)) from None
         except UnreachableError as failure:
             raise joining.JoiningError(str(failure)) from None
 
@@ -120,7 +120,7 @@ class Pairing:
         self._transcript = Transcript(self._own, self.candidate.fingerprint, nonce, str(answer["session"]))
 
     def confirm(self, code: str) -> None:
-        """Prove that `code` (normal form) was typed, and that the server knows it too. Raises RefusedError."""
+        """Prove that `code` (normal form) was typed, and that the server knows it too. Raises JoinRefusedError."""
         assert self._transcript is not None
         key = pairing.derive(code, self._transcript)
         body = {"session": self._transcript.session, "proof": pairing.asker_proof(key)}

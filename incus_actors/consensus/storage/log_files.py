@@ -24,11 +24,11 @@ class LogLockedError(LogError):
     """Another daemon has this directory."""
 
 
-class LogDamagedError(LogError):
+class LogFileDamagedError(LogError):
     """log.db is not what it must be; never start a voter on it."""
 
 
-class AmnesiaError(LogDamagedError):
+class AmnesiaError(LogFileDamagedError):
     """This member has forgotten something it promised: its id is burnt (docs/consensus.md 3.5)."""
 
 

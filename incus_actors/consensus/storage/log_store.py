@@ -32,8 +32,8 @@ from incus_actors.consensus.core.types import (
 from incus_actors.consensus.storage import log_format as fmt
 from incus_actors.consensus.storage.log_files import (
     AmnesiaError,
-    LogDamagedError,
     LogError,
+    LogFileDamagedError,
     LogFullError,
     LogIOError,
     lock,
@@ -52,7 +52,7 @@ class _Tail(Struct):
 
 
 class LogStore:
-    """An open, verified log. The constructor raises LogLockedError, LogDamagedError and AmnesiaError.
+    """An open, verified log. The constructor raises LogLockedError, LogFileDamagedError and AmnesiaError.
 
     `check_tail=False` opens one that has forgotten its end or itself, for recovery only.
     """
@@ -61,7 +61,7 @@ class LogStore:
         self.directory = directory
         path = self._path = directory / fmt.LOG_NAME
         if not path.exists():
-            raise LogDamagedError(f"There is no database in {directory}")
+            raise LogFileDamagedError(f"There is no database in {directory}")
         self._lock = lock(directory)
         self._connection: sqlite3.Connection | None = None
         self._tail_record: TailRecord | None = None
@@ -80,7 +80,7 @@ class LogStore:
         except (sqlite3.Error, UnicodeDecodeError) as exc:
             self.close()
             # Damage takes with it what was promised; what the disk doesn't give now it may give later.
-            kind = AmnesiaError if fmt.is_damage(exc, opening=True) else LogDamagedError
+            kind = AmnesiaError if fmt.is_damage(exc, opening=True) else LogFileDamagedError
             raise kind(f"{path} can't be read: {exc}") from exc
         except BaseException:
             self.close()
@@ -98,7 +98,7 @@ class LogStore:
         try:
             self.meta = fmt.read_meta(self._db)
             if self.meta["format"] != fmt.FORMAT:
-                raise LogDamagedError(f"log.db has format {self.meta['format']!r}, this release reads {fmt.FORMAT}")
+                raise LogFileDamagedError(f"log.db has format {self.meta['format']!r}, this release reads {fmt.FORMAT}")
             if check_seal and self.meta.get("seal", seal := fmt.meta_seal(self.meta)) != seal:
                 raise AmnesiaError("what log.db says about itself is damaged: its checksum does not match")
             self.snapshot = fmt.mark_from(self.meta)

@@ -18,8 +18,8 @@ from incus_actors.consensus.core.types import DurableState
 from incus_actors.consensus.storage import log_format as fmt
 from incus_actors.consensus.storage.log_files import (
     AmnesiaError,
-    LogDamagedError,
     LogError,
+    LogFileDamagedError,
     LogFullError,
     LogLockedError,
 )
@@ -48,7 +48,7 @@ class Opened(Struct, frozen=True):
 
 
 def open_member(directory: Path) -> Opened:
-    """Open log and state. Raises LogLockedError, LogDamagedError, AmnesiaError, LogFullError, ApplyError,
+    """Open log and state. Raises LogLockedError, LogFileDamagedError, AmnesiaError, LogFullError, ApplyError,
     sqlite3.Error, OSError."""
     marker = directory / fmt.AMNESIA_NAME
     if marker.exists():
@@ -133,13 +133,13 @@ def rewrite_if_suspect(directory: Path) -> bool:
     """After a failed write: verify the log, write it to a new file and use that one; return whether it was done.
 
     Reading again what is there proves nothing: the page cache can hold bytes that the disk doesn't. Raises as
-    LogStore does, and LogDamagedError if the disk failed twice within ten minutes.
+    LogStore does, and LogFileDamagedError if the disk failed twice within ten minutes.
     """
     marker, done = directory / fmt.SUSPECT_NAME, directory / REWRITTEN_NAME
     if not marker.exists():
         return False
     if done.exists() and is_recent(done.stat().st_mtime, STAY_DOWN_S):
-        raise LogDamagedError(
+        raise LogFileDamagedError(
             f"The disk of {directory} failed twice within ten minutes ({marker.read_text().strip()}). "
             f"Check the disk; remove {done} to try again now"
         )
@@ -152,7 +152,7 @@ def rewrite_if_suspect(directory: Path) -> bool:
         store.close()
     wal = directory / (fmt.LOG_NAME + "-wal")
     if wal.exists() and wal.stat().st_size:
-        raise LogDamagedError(f"{wal} could not be merged into log.db")
+        raise LogFileDamagedError(f"{wal} could not be merged into log.db")
     fresh.rename(directory / fmt.LOG_NAME)
     done.touch()
     sync_directory(directory)

@@ -39,7 +39,7 @@ from incus_actors.consensus.core.types import (
 )
 from incus_actors.consensus.storage import log_format as fmt
 from incus_actors.consensus.storage.bootstrap import finish_replacement
-from incus_actors.consensus.storage.log_files import LogDamagedError, LogError, lock
+from incus_actors.consensus.storage.log_files import LogError, LogFileDamagedError, lock
 from incus_actors.consensus.storage.log_store import LogStore
 from incus_actors.consensus.storage.log_tail import RecordedTail, read_recorded_tail
 from incus_actors.durable import sync_directory
@@ -267,7 +267,7 @@ def _change(directory: Path, force: Callable[[LogStore], None], *, accept_damage
     saved = _backup(directory)
     try:
         store = LogStore(directory, check_tail=not accept_damage)
-    except LogDamagedError as exc:
+    except LogFileDamagedError as exc:
         shutil.rmtree(saved)
         raise RecoveryError(f"{exc}{_nothing_left(directory)}" if accept_damage else _damaged(str(exc))) from exc
     try:

@@ -34,7 +34,7 @@ LOST_SINCE: Final = "user.actors.lost_since"
 LOST: Final = f"{HIDDEN_PREFIX}lost"
 
 LEASE_MS: Final = 3000
-RATE: Final = 1.01  #: two machines' clocks run equally fast within 1 % (assumption A1)
+RATE: Final = 1.01  #: two machines' clocks run equally fast within 1 % (docs/ha.md, assumption A1)
 ACTING_MS: Final = 250  #: a guard freezes within this time behind a line
 #: Questions for each length of a lease, as long as they are answered: what is left of it outlasts a cut of 2 s
 ASKS: Final = 5

@@ -32,8 +32,8 @@ def checked(result: int, what: str) -> int:
     return result
 
 
-def show(source: int, place: str, *, readonly: bool, deep: bool) -> None:
-    """Have a directory at `place`, for this process alone; with what is mounted in it if it is `deep`. Raises OSError."""
+def show(source: int, mountpoint: str, *, readonly: bool, deep: bool) -> None:
+    """Have a directory at `mountpoint`, for this process alone; with what is mounted in it if it is `deep`. Raises OSError."""
     recursive = _AT_RECURSIVE if deep else 0
     flags = _OPEN_TREE_CLONE | os.O_CLOEXEC | _AT_EMPTY_PATH | recursive
     tree = checked(_libc.syscall(_OPEN_TREE, source, b"", flags), "open the directory")
@@ -42,7 +42,7 @@ def show(source: int, place: str, *, readonly: bool, deep: bool) -> None:
     checked(_libc.syscall(_MOUNT_SETATTR, tree, b"", flags, attributes, len(attributes)), "protect the directory")
     checked(_libc.unshare(_CLONE_NEWNS), "unshare the mount namespace")
     checked(_libc.mount(b"none", b"/", b"", _MS_REC | _MS_SLAVE, b""), "follow the host's mounts")
-    moved = _libc.syscall(_MOVE_MOUNT, tree, b"", _AT_FDCWD, os.fsencode(place), _MOVE_MOUNT_F_EMPTY_PATH)
+    moved = _libc.syscall(_MOVE_MOUNT, tree, b"", _AT_FDCWD, os.fsencode(mountpoint), _MOVE_MOUNT_F_EMPTY_PATH)
     checked(moved, "mount the directory")
 
 
@@ -50,10 +50,10 @@ def main() -> None:
     """Run `<root that it may not leave, or ""> <path> ro|rw deep|flat <virtiofsd> <descriptor of a listening socket>`."""
     root, path, mode, depth, program, link = sys.argv[1:7]
     source = beneath.open_beneath(root, path) if root else os.open(path, os.O_PATH | os.O_DIRECTORY | os.O_CLOEXEC)
-    place = os.path.dirname(os.path.abspath(__file__))  # any directory will do: only we see what is mounted there
-    show(source, place, readonly=mode == "ro", deep=depth == "deep")
+    mountpoint = os.path.dirname(os.path.abspath(__file__))  # any directory will do: only we see what is mounted there
+    show(source, mountpoint, readonly=mode == "ro", deep=depth == "deep")
     os.chdir("/")
-    os.execv(program, [program, f"--fd={link}", "-o", f"source={place}", "-o", "cache=auto"])  # noqa: S606
+    os.execv(program, [program, f"--fd={link}", "-o", f"source={mountpoint}", "-o", "cache=auto"])  # noqa: S606
 
 
 if __name__ == "__main__":

@@ -78,35 +78,35 @@ class ArrivingArchive:
         return self._beginning.index
 
     async def parts(
-        self, places: Mapping[str, str], *, packed: bool = False, first: Mapping[str, bytes] | None = None
+        self, paths: Mapping[str, str], *, packed: bool = False, first: Mapping[str, bytes] | None = None
     ) -> AsyncGenerator[tuple[str, Chunks], None]:
-        """Yield each part of a volume: as a tar that has it below its place, with the files `first` before all others there; or, `packed`, as
+        """Yield each part of a volume: as a tar that has it below its path, with the files `first` before all others there; or, `packed`, as
         the stream that the archive has in a file of that name. Each has to be read before the next one.
 
-        `places`: where the snapshots are, and ("") the volume. Raises DriverError for an archive that lacks one, or has them in another order.
+        `paths`: where the snapshots are, and ("") the volume. Raises DriverError for an archive that lacks one, or has them in another order.
         """
         command = DECOMPRESSORS[self._beginning.compression][0]
         notes = {
-            name: b"".join(small_file(f"{place}/{file}", data) for file, data in (first or {}).items())
-            for name, place in places.items()
+            name: b"".join(small_file(f"{path}/{file}", data) for file, data in (first or {}).items())
+            for name, path in paths.items()
         }
-        if len(places) == 1 and not packed:
+        if len(paths) == 1 and not packed:
             ((name, before),) = notes.items()
             yield name, Poured(self._chunks, *command, before=before) if command else _after(before, self._chunks)
             return
         if packed:
-            places = {name: f"{place}.bin" for name, place in places.items()}
+            paths = {name: f"{path}.bin" for name, path in paths.items()}
         plain: Chunks = Poured(self._chunks, *command) if command else _after(b"", self._chunks)
-        async with contextlib.aclosing(plain), contextlib.aclosing(grouped(plain, _finder(places))) as pieces:
-            async for name, chunks in _in_turn(pieces, places):
+        async with contextlib.aclosing(plain), contextlib.aclosing(grouped(plain, _finder(paths))) as pieces:
+            async for name, chunks in _in_turn(pieces, paths):
                 async with contextlib.aclosing(content(chunks) if packed else _after(notes[name], chunks)) as given:
                     yield name, given
             await has_ended(plain)  # the program's last word
 
 
-def _finder(places: Mapping[str, str]) -> Callable[[bytes], str | None]:
+def _finder(paths: Mapping[str, str]) -> Callable[[bytes], str | None]:
     """Return what gives the part that an entry with this name belongs to, None if it's of none."""
-    names = {place.encode(): name for name, place in places.items()}
+    names = {path.encode(): name for name, path in paths.items()}
 
     def find(name: bytes) -> str | None:
         words = name.split(b"/", 3)
@@ -116,10 +116,10 @@ def _finder(places: Mapping[str, str]) -> Callable[[bytes], str | None]:
 
 
 async def _in_turn(
-    pieces: AsyncGenerator[tuple[str | None, bytes], None], places: Mapping[str, str]
+    pieces: AsyncGenerator[tuple[str | None, bytes], None], paths: Mapping[str, str]
 ) -> AsyncGenerator[tuple[str, AsyncGenerator[bytes, None]], None]:
     """Yield the parts as they come, the volume itself last. Raises DriverError."""
-    waiting = set(places)
+    waiting = set(paths)
     found = await anext(pieces, None)
 
     async def part(name: str) -> AsyncGenerator[bytes, None]:
@@ -133,14 +133,14 @@ async def _in_turn(
         name = found[0]
         if name is not None:
             if name not in waiting or (not name and len(waiting) > 1):
-                raise DriverError(f'The backup has "{places[name]}" too early, or twice')
+                raise DriverError(f'The backup has "{paths[name]}" too early, or twice')
             waiting.remove(name)
             async with contextlib.aclosing(part(name)) as chunks:
                 yield name, chunks
         while found is not None and found[0] == name:  # whoever read it needed no more
             found = await anext(pieces, None)
     if waiting:
-        raise DriverError(f'The backup has no "{places[min(waiting)]}"')
+        raise DriverError(f'The backup has no "{paths[min(waiting)]}"')
 
 
 async def content(chunks: AsyncIterator[bytes]) -> AsyncGenerator[bytes, None]:

@@ -42,7 +42,7 @@ from incus_actors.services.instances.snapshots import InstanceSnapshotService
 from incus_actors.services.instances.sources import root_volume
 from incus_actors.services.progress import Report, counter
 from incus_actors.services.projects import guard as project_guard
-from incus_actors.services.storage.migration import Arrival, Line, Parcel, VolumePost, second
+from incus_actors.services.storage.migration import Arrival, Line, Parcel, VolumeMigrator, second
 from incus_actors.state.queries import instances as queries
 from incus_actors.state.queries.instance_snapshots import InstanceSnapshotRow
 from incus_actors.state.queries.instances import InstanceRecord
@@ -75,7 +75,7 @@ class InstanceMigrationService:
         backups: InstanceBackupService,
         creator: InstanceCreator,
         refreshes: InstanceRefreshService,
-        post: VolumePost,
+        post: VolumeMigrator,
     ) -> None:
         self._host = host
         self._system = system

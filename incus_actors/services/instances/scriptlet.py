@@ -38,7 +38,7 @@ class PlacementRequest(InstancesPost, kw_only=True):
     project: str = "default"
 
 
-class MemberFacts(Protocol):
+class FactsSource(Protocol):
     """What every member knows of itself (gateway/scriptlet_facts.py). Both raise ApiError."""
 
     async def resources(self, member_id: int) -> Mapping[str, Any]:
@@ -58,7 +58,7 @@ class Cluster(Protocol):
 class PlacementScriptlet:
     """One per daemon; the scriptlet itself is a key of the replicated configuration."""
 
-    def __init__(self, host: Host, cluster_: Cluster, facts: MemberFacts) -> None:
+    def __init__(self, host: Host, cluster_: Cluster, facts: FactsSource) -> None:
         self._host = host
         self._cluster = cluster_
         self._facts = facts

@@ -41,7 +41,7 @@ with lazy.imports():
     from incus_actors.services.instances.refresh import InstanceRefreshService
     from incus_actors.services.instances.requests import InstanceRequests
     from incus_actors.services.instances.together import TogetherService
-    from incus_actors.services.storage.migration import VolumePost
+    from incus_actors.services.storage.migration import VolumeMigrator
     from incus_actors.services.storage.refresh import VolumeFiles
 
 
@@ -101,7 +101,7 @@ def build(
     store = lazy.built(BackupStore, host, algorithm)
     refreshes = lazy.built(InstanceRefreshService, host, system, snapshots, lazy.built(VolumeFiles, host, fetch))
     backups = lazy.built(InstanceBackupService, host, system, life, snapshots, store)
-    post = lazy.built(VolumePost, host, system, sender)
+    post = lazy.built(VolumeMigrator, host, system, sender)
     found = InstanceUseCases(
         life=life,
         placer=placer,

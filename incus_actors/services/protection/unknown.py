@@ -24,7 +24,7 @@ from incus_actors.model.caller import Caller
 from incus_actors.model.instances import ZERO_TIME
 from incus_actors.model.resources import PoolsPost
 from incus_actors.model.transaction import joined
-from incus_actors.model.volumes import LostVolume, Recoverable
+from incus_actors.model.volumes import Recoverable, UnknownVolume
 from incus_actors.services.instances.backups.backup_index import InstanceIndex, load_index
 from incus_actors.services.instances.backups.imports import InstanceImportService
 from incus_actors.services.storage.pools import StoragePoolService
@@ -62,13 +62,13 @@ class UnknownVolumes:
 
     async def look(self, pools: Sequence[PoolsPost]) -> Recoverable:
         """Return what is in these pools that nobody knows. Raises ApiError for one that can't be searched."""
-        database, listed, missing = self._host.database(), list[LostVolume](), set[str]()
+        database, listed, missing = self._host.database(), list[UnknownVolume](), set[str]()
         for pool in pools:
             for one in await self._unknown_in(pool):
                 kind = "volume" if one.index is None else one.found.kind
                 count = len(one.found.snapshots)
                 listed.append(
-                    LostVolume(name=one.name, type=kind, snapshot_count=count, project=one.project, pool=pool.name)
+                    UnknownVolume(name=one.name, type=kind, snapshot_count=count, project=one.project, pool=pool.name)
                 )
                 if projects.project(database, one.project) is None:
                     missing.add(f'Project "{one.project}"')

@@ -70,7 +70,7 @@ class Parcel(Struct, frozen=True):
     snapshot: str = ""
 
 
-class VolumePost:
+class VolumeMigrator:
     """Sends volumes of this member, and takes in those of others."""
 
     def __init__(self, host: Host, system: ActorSystem, sender: VolumeSender) -> None:

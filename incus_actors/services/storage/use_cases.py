@@ -21,7 +21,7 @@ from incus_actors.services.storage.volume_tools import VolumeTools
 with lazy.imports():
     from incus_actors.services.storage.backups import VolumeBackupService
     from incus_actors.services.storage.copies import VolumeCopyService
-    from incus_actors.services.storage.migration import VolumePost
+    from incus_actors.services.storage.migration import VolumeMigrator
     from incus_actors.services.storage.refresh import VolumeFiles, VolumeRefreshService
     from incus_actors.services.storage.requests import VolumeRequests
     from incus_actors.services.storage.snapshots import VolumeSnapshotService
@@ -80,7 +80,7 @@ def build(
         copies=lazy.built(VolumeCopyService, tools, life, refreshes, sender, fetch),
         refreshes=refreshes,
         migrations=lazy.built(
-            VolumeMigrationService, tools, life, refreshes, lazy.built(VolumePost, host, system, sender)
+            VolumeMigrationService, tools, life, refreshes, lazy.built(VolumeMigrator, host, system, sender)
         ),
         sender=sender,
         files=files,

@@ -15,11 +15,10 @@ from incus_actors.model import config_keys
 from incus_actors.model.caller import Caller
 from incus_actors.model.instances import ZERO_TIME
 from incus_actors.model.migration import Header, OfferedSnapshot
-from incus_actors.model.volumes import VolumePost as VolumeRequest
-from incus_actors.model.volumes import VolumesPost
+from incus_actors.model.volumes import VolumePost, VolumesPost
 from incus_actors.services.progress import Report, counter
 from incus_actors.services.storage.backup_index import mapping, strings, text, time
-from incus_actors.services.storage.migration import Arrival, Line, Parcel, VolumePost, second
+from incus_actors.services.storage.migration import Arrival, Line, Parcel, VolumeMigrator, second
 from incus_actors.services.storage.refresh import VolumeRefreshService
 from incus_actors.services.storage.snapshots import check_snapshot_name
 from incus_actors.services.storage.volume_tools import VolumeAddress, VolumeTools
@@ -32,7 +31,7 @@ class VolumeMigrationService:
     """Works on the member that has, or gets, the volume."""
 
     def __init__(
-        self, tools: VolumeTools, volumes: VolumeService, refreshes: VolumeRefreshService, post: VolumePost
+        self, tools: VolumeTools, volumes: VolumeService, refreshes: VolumeRefreshService, post: VolumeMigrator
     ) -> None:
         self._tools = tools
         self._volumes = volumes
@@ -45,7 +44,7 @@ class VolumeMigrationService:
         """Return the volume of this member that is to be sent. Raises NotFoundError, BadRequestError."""
         return self._tools.find_here(address)
 
-    async def send(self, row: VolumeRow, request: VolumeRequest, line: Line) -> None:
+    async def send(self, row: VolumeRow, request: VolumePost, line: Line) -> None:
         """Send it, and return when the other server has it. Raises ApiError."""
         found = [] if request.volume_only else [one for one in self._tools.snapshots(row) if not one.phase]
         header = Header(snapshots=tuple(OfferedSnapshot(one.name, second(one.created_at)) for one in found), size=0)

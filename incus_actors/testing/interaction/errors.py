@@ -6,7 +6,7 @@ Owns the two exceptions; raised everywhere in this package, reported by runner.p
 from __future__ import annotations
 
 
-class ScriptError(Exception):
+class InteractionError(Exception):
     """The script itself is wrong: unknown command, bad value. `line` is 1-based, 0 when no line is to blame."""
 
     def __init__(self, text: str, line: int = 0) -> None:

@@ -18,7 +18,7 @@ from msgspec.structs import fields
 from incus_actors.consensus.core import messages as msg
 from incus_actors.consensus.core.messages import Envelope, Message
 from incus_actors.consensus.core.types import Configuration, MemberId
-from incus_actors.testing.interaction.errors import ScriptError
+from incus_actors.testing.interaction.errors import InteractionError
 
 #: every message by the name that scripts use: `AppendResp`, or its long form `AppendResponse`
 KINDS: dict[str, type] = {kind.__name__: kind for kind in get_args(Message)}
@@ -87,7 +87,7 @@ def parse_condition(token: str, line: int) -> Condition | None:
         return None
     name, sign, value = match.groups()
     if sign in ("<", "<=", ">", ">=") and not _is_number(value):
-        raise ScriptError(f"{token!r}: {sign} compares with a number", line)
+        raise InteractionError(f"{token!r}: {sign} compares with a number", line)
     return Condition(name, sign, value)
 
 
@@ -133,14 +133,14 @@ def parse_direction(token: str) -> Direction | None:
 
 
 def parse_kind(token: str, line: int) -> type | None:
-    """Return the message class of a name; None for `any`. Raises ScriptError for an unknown name."""
+    """Return the message class of a name; None for `any`. Raises InteractionError for an unknown name."""
     if token.lower() in ("any", "*"):
         return None
     found = _BY_NAME.get(token.lower())
     if found is None:
         close = difflib.get_close_matches(token.lower(), _BY_NAME, 1)
         hint = f"; did you mean {SHORT[_BY_NAME[close[0]].__name__]}?" if close else ""
-        raise ScriptError(f"unknown message kind {token!r}{hint}", line)
+        raise InteractionError(f"unknown message kind {token!r}{hint}", line)
     return found
 
 

@@ -15,7 +15,7 @@ from incus_actors.consensus.core.core import Core
 from incus_actors.testing.cluster.host import CoreFactory
 from incus_actors.testing.cluster.safety import ViolationError
 from incus_actors.testing.interaction.commands import GRAMMAR
-from incus_actors.testing.interaction.errors import ScriptError, StepFailedError
+from incus_actors.testing.interaction.errors import InteractionError, StepFailedError
 from incus_actors.testing.interaction.expectations import overview
 from incus_actors.testing.interaction.script import MOST_BYTES, TOO_LONG, Step
 from incus_actors.testing.interaction.world import World
@@ -60,7 +60,7 @@ class Outcome(Struct):
 
 
 def parse(text: str) -> list[Step]:
-    """Return the steps of a script. Raises ScriptError."""
+    """Return the steps of a script. Raises InteractionError."""
     return GRAMMAR.parse(text)
 
 
@@ -68,7 +68,7 @@ def run_text(text: str, name: str, *, make_core: CoreFactory = Core) -> Outcome:
     """Run a script and return what became of it. Never raises for anything that a script can do."""
     try:
         steps = parse(text)
-    except ScriptError as error:
+    except InteractionError as error:
         return Outcome(name, passed=False, line=error.line, error=True, text=error.text)
     world = World(make_core)
     for count, step in enumerate(steps):

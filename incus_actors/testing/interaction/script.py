@@ -14,7 +14,7 @@ from typing import TYPE_CHECKING, TypeAlias
 from msgspec import Struct, field
 
 from incus_actors.consensus.core.types import MemberId
-from incus_actors.testing.interaction.errors import ScriptError
+from incus_actors.testing.interaction.errors import InteractionError
 from incus_actors.testing.interaction.patterns import (
     Condition,
     Direction,
@@ -62,9 +62,9 @@ class Words:
         self.verb = verb
         self.words = words
 
-    def error(self, text: str) -> ScriptError:
+    def error(self, text: str) -> InteractionError:
         """Return an error at this line."""
-        return ScriptError(f"{self.verb}: {text}", self.line)
+        return InteractionError(f"{self.verb}: {text}", self.line)
 
     def __bool__(self) -> bool:
         return bool(self.words)
@@ -74,13 +74,13 @@ class Words:
         return self.words[0] if self.words else ""
 
     def take(self, what: str) -> str:
-        """Take the next word. Raises ScriptError when there is none."""
+        """Take the next word. Raises InteractionError when there is none."""
         if not self.words:
             raise self.error(f"{what} is missing")
         return self.words.pop(0)
 
     def end(self) -> None:
-        """Raise ScriptError when words are left."""
+        """Raise InteractionError when words are left."""
         if self.words:
             raise self.error(f"unexpected {' '.join(self.words)!r}")
 
@@ -231,29 +231,29 @@ class Grammar(Struct):
         return register
 
     def parse(self, text: str) -> list[Step]:
-        """Return the steps of a script. Raises ScriptError with the line of the first mistake."""
+        """Return the steps of a script. Raises InteractionError with the line of the first mistake."""
         if len(text) > MOST_BYTES:
-            raise ScriptError(TOO_LONG)
+            raise InteractionError(TOO_LONG)
         lines = text.replace("\r\n", "\n").replace("\r", "\n").split("\n")
         steps = [step for number, line in enumerate(lines, 1) if (step := self._line(number, line))]
         if not steps:
-            raise ScriptError("the script has no commands")
+            raise InteractionError("the script has no commands")
         return steps
 
     def _line(self, number: int, line: str) -> Step | None:
         try:
             words = shlex.split(line, comments=True)
         except ValueError as error:
-            raise ScriptError(f"cannot read the line: {str(error).lower()}", number) from error
+            raise InteractionError(f"cannot read the line: {str(error).lower()}", number) from error
         if not words:
             return None
         verb, rest = words[0], Words(number, words[0], words[1:])
         reader = self.commands.get(verb)
         if reader is None:
-            raise ScriptError(f"unknown command {verb!r}{suggest(verb, self.commands)}", number)
+            raise InteractionError(f"unknown command {verb!r}{suggest(verb, self.commands)}", number)
         try:
             action = reader(rest)
             rest.end()
-        except ScriptError as error:
-            raise ScriptError(f"{error.text}\n    usage: {self.usages[verb]}", error.line or number) from None
+        except InteractionError as error:
+            raise InteractionError(f"{error.text}\n    usage: {self.usages[verb]}", error.line or number) from None
         return Step(number, line.split(" #")[0].strip(), action)

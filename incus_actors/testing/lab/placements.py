@@ -23,7 +23,7 @@ from incus_actors.testing.lab.cluster import LabCluster, wait_for
 from incus_actors.testing.lab.counting import POOL, now_s
 from incus_actors.testing.lab.faults.nemesis import Stage
 from incus_actors.testing.lab.processes import LabMember
-from incus_actors.testing.lab.recorder import PLACE, RC, Gap, Life, Recorder, verdict
+from incus_actors.testing.lab.recorder import MOUNTPOINT, RC, Gap, Life, Recorder, verdict
 from incus_actors.testing.lab.registers import Registers
 
 POOL_MIB: Final = 256
@@ -85,7 +85,7 @@ class Placements:
         with tempfile.TemporaryDirectory(prefix="counting-image-") as directory:
             file = TinyImage(rc=RC).write_unified(Path(directory) / "counting.tar.gz")
             client(self.cluster.members[0], "image", "import", str(file), "--alias", IMAGE)
-        mount = f"lxc.mount.entry = {self._heard} {PLACE[1:]} none bind,create=dir 0 0"
+        mount = f"lxc.mount.entry = {self._heard} {MOUNTPOINT[1:]} none bind,create=dir 0 0"
         profile = {
             "name": IMAGE,
             "config": {"user.actors.ha": "auto", "raw.lxc": mount},

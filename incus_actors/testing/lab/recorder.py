@@ -17,12 +17,12 @@ from msgspec import Struct, field
 
 from incus_actors.domain.leases.holder import LIMIT_MS
 
-PLACE: Final = "/recorder"  #: where the directory is seen inside
+MOUNTPOINT: Final = "/recorder"  #: where the directory is seen inside
 #: As /etc/rc. Each life has a file outside: until when its disk had counted when it began, that it runs, and what it has counted on its disk.
 RC: Final = f"""#!/bin/sh
 read -r name < /etc/hostname
 read -r life < /proc/sys/kernel/random/uuid
-told={PLACE}/$name.$life
+told={MOUNTPOINT}/$name.$life
 echo "$life" > /life
 echo "from $(tail -n 2 /counted 2>/dev/null | head -n 1)" >> "$told"
 mkfifo /dev/ticks

@@ -15,7 +15,7 @@ from incus_actors.consensus.core.types import (
 from incus_actors.consensus.storage import log_format as fmt
 from incus_actors.consensus.storage.log_files import (
     AmnesiaError,
-    LogDamagedError,
+    LogFileDamagedError,
     LogLockedError,
 )
 from incus_actors.consensus.storage.log_store import LogStore
@@ -92,13 +92,13 @@ def test_a_second_opener_is_refused(directory: Path) -> None:
 
 
 def test_a_newer_format_and_an_empty_directory_are_refused(directory: Path, tmp_path: Path) -> None:
-    with pytest.raises(LogDamagedError, match="no database"):
+    with pytest.raises(LogFileDamagedError, match="no database"):
         LogStore(tmp_path)
     connection = sqlite3.connect(directory / "log.db")
     connection.execute("UPDATE meta SET value = 2 WHERE key = 'format'")
     connection.commit()
     connection.close()
-    with pytest.raises(LogDamagedError, match="format 2"):
+    with pytest.raises(LogFileDamagedError, match="format 2"):
         LogStore(directory)
 
 
@@ -152,7 +152,7 @@ def test_a_log_that_the_disk_does_not_give_is_no_amnesia(
         raise error
 
     monkeypatch.setattr(fmt, "open_connection", fails)
-    with pytest.raises(LogDamagedError, match="can't be read: disk I/O error") as caught:
+    with pytest.raises(LogFileDamagedError, match="can't be read: disk I/O error") as caught:
         LogStore(directory)
     assert not isinstance(caught.value, AmnesiaError)
 

@@ -22,7 +22,7 @@ from incus_actors.consensus.storage.bootstrap import (
 )
 from incus_actors.consensus.storage.log_files import (
     AmnesiaError,
-    LogDamagedError,
+    LogFileDamagedError,
     LogFullError,
     LogIOError,
 )
@@ -243,7 +243,7 @@ def test_compaction_moves_the_begin_and_keeps_the_configuration(directory: Path)
     log.grow(1)
     log.store.close()
     store = LogStore(directory)
-    with pytest.raises(LogDamagedError, match="begins after 6"):
+    with pytest.raises(LogFileDamagedError, match="begins after 6"):
         store.durable_state(5)
     assert [e.index for e in store.durable_state(6).entries] == [7, 8, 9, 10, 11, 12]
     store.close()

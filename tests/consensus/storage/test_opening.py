@@ -18,7 +18,7 @@ from incus_actors.consensus.diagnostics.crash_report import HISTORY_NAME
 from incus_actors.consensus.runtime import ConsensusRuntime
 from incus_actors.consensus.storage import log_format as fmt
 from incus_actors.consensus.storage import opening
-from incus_actors.consensus.storage.log_files import AmnesiaError, LogDamagedError
+from incus_actors.consensus.storage.log_files import AmnesiaError, LogFileDamagedError
 from incus_actors.consensus.storage.opening import open_member, rewrite_if_suspect
 from incus_actors.state.apply import Applier
 
@@ -48,7 +48,7 @@ def test_a_disk_that_fails_twice_keeps_the_member_down(directory: Path) -> None:
     (directory / fmt.SUSPECT_NAME).write_text("fsync failed")
     assert rewrite_if_suspect(directory)
     (directory / fmt.SUSPECT_NAME).write_text("fsync failed again")
-    with pytest.raises(LogDamagedError, match="twice within ten minutes"):
+    with pytest.raises(LogFileDamagedError, match="twice within ten minutes"):
         open_member(directory)
     long_ago = time.time() - opening.STAY_DOWN_S - 1
     os.utime(directory / opening.REWRITTEN_NAME, (long_ago, long_ago))

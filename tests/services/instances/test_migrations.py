@@ -22,8 +22,7 @@ from incus_actors.model.volumes import SnapshotsPost, VolumePost, VolumeSource, 
 from incus_actors.services.projects.contents import ProjectContents
 from incus_actors.services.projects.projects import ProjectService
 from incus_actors.services.storage import migration
-from incus_actors.services.storage.migration import Line
-from incus_actors.services.storage.migration import VolumePost as Mail
+from incus_actors.services.storage.migration import Line, VolumeMigrator
 from incus_actors.services.storage.volume_tools import VolumeAddress
 from incus_actors.state.queries import instances as queries
 from incus_actors.state.queries import plans as plan_queries
@@ -96,8 +95,8 @@ def content(machine, name="c1"):
 async def test_there_with_snapshots_and_then_only_what_has_changed(pair, monkeypatch, real):
     first, second = pair
     if real:  # a real Incus says nothing of our formats
-        offer = Mail._offer
-        monkeypatch.setattr(Mail, "_offer", lambda *arguments: replace(offer(*arguments), ours=()))
+        offer = VolumeMigrator._offer
+        monkeypatch.setattr(VolumeMigrator, "_offer", lambda *arguments: replace(offer(*arguments), ours=()))
     strange_files(first.volume("c1") / "rootfs")
     async with served(first) as api:
         assert (await api("POST", f"{ONE}/snapshots", {"name": "s1"}))[0] == 200
@@ -201,8 +200,8 @@ async def test_no_link_comes_along_that_leads_to_the_host(pair, monkeypatch, rea
     """A server of a tenant's own may send anything: what the daemon would take for files of its own, too."""
     first, second = pair
     if real:
-        offer = Mail._offer
-        monkeypatch.setattr(Mail, "_offer", lambda *arguments: replace(offer(*arguments), ours=()))
+        offer = VolumeMigrator._offer
+        monkeypatch.setattr(VolumeMigrator, "_offer", lambda *arguments: replace(offer(*arguments), ours=()))
     await second.add_image()
     await second.create("c3")
     volume = first.volume("c1")
@@ -328,8 +327,8 @@ async def test_a_running_machine_goes_to_a_server_of_ours_as_one_moment_of_it(pa
     await first.create("v1", type="virtual-machine", source=InstanceSource(type="none"), devices=root, start=True)
     here, there = (one.server.directory / "storage-pools/local/virtual-machines/v1/root.img" for one in pair)
     if real:
-        offer = Mail._offer
-        monkeypatch.setattr(Mail, "_offer", lambda *arguments: replace(offer(*arguments), ours=()))
+        offer = VolumeMigrator._offer
+        monkeypatch.setattr(VolumeMigrator, "_offer", lambda *arguments: replace(offer(*arguments), ours=()))
     for refresh in (False, True):
         here.write_bytes(os.urandom(8 << 20))
         post = replace(posted("v1", refresh=refresh), type="virtual-machine", devices=root)

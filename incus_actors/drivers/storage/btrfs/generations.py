@@ -77,7 +77,7 @@ class BtrfsGenerations:
 
     async def tidy(self, pool: PoolSpec) -> list[str]:
         """At the start of the daemon: remove what did not come whole; return its names. The rest is synced: the last daemon may have
-        died before it could, and whatever is here counts as confirmed as soon as its owner asks (R2)."""
+        died before it could, and whatever is here counts as confirmed as soon as its owner asks (docs/ha.md R2)."""
         directory = self._storage.pool_path(pool) / DIRECTORY
         if not await on_pool(directory.is_dir):
             return []

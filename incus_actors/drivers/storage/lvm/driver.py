@@ -330,7 +330,7 @@ class LvmStorage(LvmPools):
         """Make what has come in so far a snapshot of the volume that is to be. Raises DriverError."""
         await self.clone(volume.pool, work, self._name(volume, snapshot), readonly=True)
 
-    async def take_place(self, volume: VolumeSpec, work: str, mountpoint: Path) -> None:
+    async def adopt(self, volume: VolumeSpec, work: str, mountpoint: Path) -> None:
         """Make what has come in the volume. Raises DriverError."""
         await mounts.unmount(mountpoint)
         await self.rename(volume.pool, work, self._name(volume))
@@ -373,5 +373,5 @@ class LvmReceiver:
         """Make it visible. Raises DriverError."""
         if not self._whole:
             raise DriverError("The volume itself is missing in the stream")
-        await self._storage.take_place(self._volume, self._work, self._mountpoint)
+        await self._storage.adopt(self._volume, self._work, self._mountpoint)
         self.kept = True

@@ -24,12 +24,12 @@ NO_BASE: Final = "there is nothing here that it could follow"
 
 
 class Arrival:
-    """One request. `places`: generation or part → its snapshot, the oldest first; `answers`: generation → why it has not come, "" if it has."""
+    """One request. `snapshots`: generation or part → its snapshot, the oldest first; `answers`: generation → why it has not come, "" if it has."""
 
-    def __init__(self, replicas: str, places: dict[str, str], destroy: Callable[[str], Awaitable[None]]) -> None:
+    def __init__(self, replicas: str, snapshots: dict[str, str], destroy: Callable[[str], Awaitable[None]]) -> None:
         self._replicas = replicas
-        self._places = places
-        self._before = dict(places)
+        self._snapshots = snapshots
+        self._before = dict(snapshots)
         self._destroy = destroy
         #: line → the dataset in which it comes anew, and the generation that brings it
         self._anew: dict[tuple[str, str], tuple[str, str]] = {}
@@ -39,7 +39,7 @@ class Arrival:
         """Take one generation in. Raises what `chunks` raises, DriverError."""
         before, rest = await _headed(chunks)
         if volume_in(name):  # it has its place in its volume's line, and has travelled with that
-            self.answers[name] = "" if name in self._places else "it has not come with its volume"
+            self.answers[name] = "" if name in self._snapshots else "it has not come with its volume"
         elif before == SEVERAL:
             self.answers[name] = await self._several(name, Unpacking(rest))
         else:
@@ -52,10 +52,10 @@ class Arrival:
                 return "It held another generation"
             if problem := await self._receive(generation, name, *await _headed(chunks)):
                 return problem
-        return "" if generation in self._places else "It held another generation"
+        return "" if generation in self._snapshots else "It held another generation"
 
     async def _receive(self, generation: str, name: str, before: str, chunks: AsyncIterator[bytes]) -> str:
-        dataset = self._places.get(before, "").partition("@")[0]
+        dataset = self._snapshots.get(before, "").partition("@")[0]
         if not before:
             dataset = f"{self._replicas}/{uuid.uuid4().hex}"
             self._anew[line_of(name)] = dataset, generation
@@ -68,21 +68,21 @@ class Arrival:
             await commands.feed(chunks, "zfs", "receive", "-u", *(["-F"] if before else []), snapshot)
         except CommandError as error:
             return error.stderr.strip() or str(error)
-        self._places.pop(name, None)
-        self._places[name] = snapshot
+        self._snapshots.pop(name, None)
+        self._snapshots[name] = snapshot
         return ""
 
     async def _go_back(self, before: str) -> bool:
         """Remove from an attached volume what came for a generation that broke off; return whether `before` is its newest now."""
-        dataset = self._places[before].partition("@")[0]
-        line = [name for name, place in self._places.items() if place.startswith(f"{dataset}@")]
+        dataset = self._snapshots[before].partition("@")[0]
+        line = [name for name, snapshot in self._snapshots.items() if snapshot.startswith(f"{dataset}@")]
         later = line[line.index(before) + 1 :]
-        if any(PART in name and name.partition(PART)[0] in self._places for name in later):
+        if any(PART in name and name.partition(PART)[0] in self._snapshots for name in later):
             return False
         if later:
-            await tools.when_free("zfs", "rollback", "-r", self._places[before])
+            await tools.when_free("zfs", "rollback", "-r", self._snapshots[before])
         for name in later:
-            del self._places[name]
+            del self._snapshots[name]
         return True
 
     async def settle(self, *, ended: bool) -> None:
@@ -90,7 +90,7 @@ class Arrival:
         the volume itself may be missing: what was here may be all that is left of the instance. Raises DriverError."""
         refused = set()
         for line, (dataset, generation) in sorted(self._anew.items()):  # of each instance its own volume first
-            others = {place.partition("@")[0] for name, place in self._before.items() if line_of(name) == line}
+            others = {snapshot.partition("@")[0] for name, snapshot in self._before.items() if line_of(name) == line}
             key, attached = line
             if attached:
                 whole = self.answers.get(generation) == "" and key not in refused

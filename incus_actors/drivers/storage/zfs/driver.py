@@ -302,7 +302,7 @@ class ZfsStorage(ZfsPools):
         async with self._working(volume.pool) as (work, path):
             yield ZfsReceiver(self, volume, form, work, path, moves=moves)
 
-    async def take_place(self, volume: VolumeSpec, dataset: str, snapshots: Collection[str], *, moves: bool) -> None:
+    async def adopt(self, volume: VolumeSpec, dataset: str, snapshots: Collection[str], *, moves: bool) -> None:
         """Make a received dataset the volume, with these snapshots: what it was sent as is none of them, even if it was one of its source.
         Raises DriverError, MemberError if it is too large."""
         kept = {f"{_SNAPSHOT}{name}" for name in snapshots if not name.startswith(ROUND)}
@@ -315,12 +315,12 @@ class ZfsStorage(ZfsPools):
             await self.destroy(self.dataset(volume))
             raise
 
-    async def prepare_place(self, volume: VolumeSpec, dataset: str) -> None:
+    async def prepare_mountpoint(self, volume: VolumeSpec, dataset: str) -> None:
         """Give a dataset that is still being received the mount point of a volume, without mounting it. Raises DriverError."""
         await run("zfs", "set", "canmount=noauto", dataset)
         await tools.mounting("zfs", "set", f"mountpoint={self.volume_path(volume)}", dataset)
 
-    async def take_prepared_place(self, volume: VolumeSpec, dataset: str) -> None:
+    async def adopt_prepared(self, volume: VolumeSpec, dataset: str) -> None:
         """Make it the volume. Its instance stands still, and each command that writes waits for the disk: so the snapshots of the passes
         stay, until the move has started the instance. Raises DriverError."""
         await tools.when_free("zfs", "rename", dataset, self.dataset(volume))
@@ -372,7 +372,7 @@ class ZfsReceiver:
             await commands.feed(chunks, "zfs", "receive", *(["-F"] if self._begun else []), "-u", self._dataset)
             self._begun = True
             if self._moves and snapshot.startswith(ROUND) and not self._prepared:  # the instance still runs
-                await self._storage.prepare_place(self._volume, self._dataset)
+                await self._storage.prepare_mountpoint(self._volume, self._dataset)
                 self._prepared = True
             return
         if self._form not in (TAR, RAW, BACKUP):
@@ -392,6 +392,6 @@ class ZfsReceiver:
         if not self._whole:
             raise DriverError("The volume itself is missing in the stream")
         if self._prepared:
-            await self._storage.take_prepared_place(self._volume, self._dataset)
+            await self._storage.adopt_prepared(self._volume, self._dataset)
         else:
-            await self._storage.take_place(self._volume, self._dataset, self._snapshots, moves=self._moves)
+            await self._storage.adopt(self._volume, self._dataset, self._snapshots, moves=self._moves)

@@ -73,7 +73,7 @@ def routes() -> list[RouteSpec]:
         one("GET", "", get_instance),
         one("PUT", "", put_instance),
         one("PATCH", "", patch_instance),
-        RouteSpec("POST", _ONE, post_instance, forward=_place_to_leave, project_scoped=True),
+        RouteSpec("POST", _ONE, post_instance, forward=_source_member, project_scoped=True),
         one("DELETE", "", delete_instance),
         one("POST", "/rebuild", rebuild_instance),
         one("GET", "/state", get_state),
@@ -81,7 +81,7 @@ def routes() -> list[RouteSpec]:
     ]
 
 
-async def _place_to_leave(request: web.Request) -> int:
+async def _source_member(request: web.Request) -> int:
     """Return the member that has an instance that gets another name or place. Raises NotFoundError with Incus' text for that."""
     try:
         return gateway(request).routing.instance_location(*instance_of(request))

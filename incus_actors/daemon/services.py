@@ -126,6 +126,7 @@ def build_cluster(shared: Shared, hooks: DaemonHooks, config: ServerConfigServic
             ),
             config=config.configured,
             lifecycle=shared.events.lifecycle,
+            publish=shared.events.publish,
             peers=PeerClient(directory / "server.crt", directory / "server.key"),
             files=shared.cluster_files,
             lanes_address=lambda: shared.lanes.address,

@@ -237,6 +237,7 @@ class Server:
         self.consensus.subscribe_applied(self._applied)
         self.heartbeats = HeartbeatTable()
         self.events: list[tuple[str, str]] = []
+        self.publish_token: Callable[..., None] = lambda *_event: None
         self.publish: Callable[..., None] | None = None  #: also told what happens, as the daemon's event hub is
         self.actors = ActorSystem(member_id=lambda: self.consensus.member_id, remote=FrameWires(self))
         self.wires.systems[self.transport] = self.actors
@@ -261,6 +262,7 @@ class Server:
                 facts=ServerFacts("0.1", SCHEMA_VERSION, 10, 2, "/var/lib/incus-actors/storage-pools"),
                 config=lambda key: self.config.get(key, ""),
                 lifecycle=self._lifecycle,
+                publish=lambda *event: self.publish_token(*event),
                 peers=LocalPeers(self),  # type: ignore[arg-type]
                 files=ClusterFiles(self.directory),
                 lanes_address=lambda: "",

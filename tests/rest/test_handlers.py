@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import ast
+import re
 from collections.abc import Iterator
 from pathlib import Path
 
@@ -57,6 +58,10 @@ def test_a_handler_waits_for_one_method_of_a_service():
 def test_operations_are_made_of_what_services_return():
     """rest/jobs.py does that."""
     assert [module.name for module in MODULES if "operations.create(" in module.read_text()] == []
+
+
+def test_no_handler_sends_an_event():
+    assert [module.name for module in MODULES if re.search(r"\.(?:lifecycle|publish)\(", module.read_text())] == []
 
 
 def test_what_counts_as_two():

@@ -11,7 +11,7 @@ import json
 import time
 import uuid
 from collections.abc import Callable
-from typing import Any
+from typing import Any, Literal
 
 from incus_actors.actors.cluster.heartbeat import HeartbeatTable
 from incus_actors.consensus.api import Consensus
@@ -32,6 +32,8 @@ from incus_actors.state.transactions import cluster as cluster_transactions
 NO_MATCH = "No matching cluster join operation found"
 EXPIRED = "Token has expired"
 
+Publish = Callable[[Literal["operation"], dict[str, Any]], None]  #: gateway.events.EventHub.publish
+
 
 class JoinTokens:
     """`fingerprint` gives that of the certificate that the cluster's listeners show."""
@@ -45,9 +47,11 @@ class JoinTokens:
         heartbeats: HeartbeatTable,
         fingerprint: Callable[[], str],
         lifecycle: Lifecycle,
+        publish: Publish,
         wall_ns: Callable[[], int] = time.time_ns,
     ) -> None:
         self._lifecycle = lifecycle
+        self._publish = publish
         self._identity = identity
         self._consensus = consensus
         self._database = database
@@ -87,9 +91,10 @@ class JoinTokens:
             refusals={"exists": MemberError(f"The cluster already has a member with name: {server_name}")},
             failed="Failed to store the token: ",
         )
-        created = rfc3339(now)
         self._lifecycle("cluster-token-created", url_of("cluster", "members"), project="default", caller=caller)
-        return _operation(token_uuid, created, {"cluster": None}, metadata, self._identity.name)
+        operation = _operation(token_uuid, rfc3339(now), {"cluster": None}, metadata, self._identity.name)
+        self._publish("operation", operation)  # of no project: whoever has the token gets in as a member
+        return operation
 
     def _addresses(self) -> list[str]:
         """Where a joining server may knock: members that are neither offline nor evacuated, ourselves first."""

@@ -31,7 +31,7 @@ from incus_actors.services.cluster.address_change import AddressHooks, ClusterAd
 from incus_actors.services.cluster.certificate import ClusterCertificateService
 from incus_actors.services.cluster.clustering import ClusterHooks, ClusterService
 from incus_actors.services.cluster.join import JoinService
-from incus_actors.services.cluster.join_tokens import JoinTokens, TokenOperations
+from incus_actors.services.cluster.join_tokens import JoinTokens, Publish, TokenOperations
 from incus_actors.services.cluster.leave import LeaveHooks, LeaveService
 from incus_actors.services.cluster.members import MembersService
 from incus_actors.services.cluster.peer_client import PeerClient
@@ -96,6 +96,7 @@ class Dependencies(Struct, frozen=True, kw_only=True):
     facts: ServerFacts
     config: Callable[[str], str]
     lifecycle: Lifecycle
+    publish: Publish
     peers: PeerClient
     files: ClusterFiles
     lanes_address: Callable[[], str]
@@ -122,6 +123,7 @@ def build(on: Dependencies) -> ClusterUseCases:
         heartbeats=on.heartbeats,
         fingerprint=lambda: bootstrap.certificate().fingerprint,
         lifecycle=on.lifecycle,
+        publish=on.publish,
     )
     leave = _leave(on)
     members = _members(on)

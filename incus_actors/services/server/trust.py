@@ -95,13 +95,16 @@ class TrustService:
 
     # -- reading ------------------------------------------------------------------------------------------------------
 
-    def list(self) -> list[Certificate]:
-        """Return all trusted certificates."""
-        return [_shown(row) for row in queries.certificates(self._database)]
+    def list(self, caller: Caller | None = None) -> list[Certificate]:
+        """Return the trusted certificates that the caller may see."""
+        return [_shown(row) for row in queries.certificates(self._database) if _sees(caller, row.fingerprint)]
 
-    def get(self, fingerprint: str) -> Certificate:
-        """Return the certificate with that fingerprint or unique beginning of one. Raises NotFoundError."""
-        return _shown(self._row(fingerprint))
+    def get(self, fingerprint: str, caller: Caller | None = None) -> Certificate:
+        """Return the certificate with that fingerprint or unique beginning of one. Raises NotFoundError, ForbiddenError."""
+        row = self._row(fingerprint)
+        if not _sees(caller, row.fingerprint):
+            raise ForbiddenError
+        return _shown(row)
 
     def _row(self, fingerprint: str) -> CertificateRow:
         rows = queries.certificates(self._database, fingerprint.lower()) if fingerprint else []
@@ -360,6 +363,11 @@ def security_name(pem: str) -> str:
     except ValueError:
         raise BadRequestError("Invalid certificate material: x509: malformed certificate") from None
     return str(names[0].value) if names else ""
+
+
+def _sees(caller: Caller | None, fingerprint: str) -> bool:
+    """Callers limited to projects see only themselves."""
+    return caller is None or caller.projects is None or fingerprint == caller.username
 
 
 def _shown(row: CertificateRow) -> Certificate:

@@ -135,9 +135,7 @@ async def get_members(request: web.Request) -> web.StreamResponse:
 async def post_members(request: web.Request) -> web.StreamResponse:
     """POST /1.0/cluster/members: a join token, as an operation of class "token"."""
     body = await read_json(request, ServerName)
-    here = gateway(request)
     rendered = await _cluster(request).tokens.issue(body.server_name, caller(request))
-    here.events.publish("operation", rendered)  # of no project: whoever has the token gets in as a member
     return accepted_rendered(rendered["id"], rendered)
 
 

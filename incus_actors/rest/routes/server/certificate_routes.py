@@ -9,9 +9,7 @@ from functools import partial
 
 from aiohttp import hdrs, web
 
-from incus_actors.errors import ForbiddenError
-from incus_actors.model.caller import Caller
-from incus_actors.model.resources import Certificate, CertificatePut, CertificatesPost
+from incus_actors.model.resources import CertificatePut, CertificatesPost
 from incus_actors.rest.context import caller, gateway
 from incus_actors.rest.http import (
     RouteSpec,
@@ -49,15 +47,9 @@ def routes() -> list[RouteSpec]:
     ]
 
 
-def _visible(requestor: Caller, certificate: Certificate) -> bool:
-    """Callers limited to projects see only themselves."""
-    return requestor.projects is None or certificate.fingerprint == requestor.username
-
-
 async def get_certificates(request: web.Request) -> web.StreamResponse:
     """GET /1.0/certificates."""
-    requestor = caller(request)
-    found = [c for c in gateway(request).services.trust.list() if _visible(requestor, c)]
+    found = gateway(request).services.trust.list(caller(request))
     return await listed(request, found, lambda one: url_of("certificates", one.fingerprint))
 
 
@@ -71,9 +63,7 @@ async def post_certificates(request: web.Request) -> web.StreamResponse:
 
 async def get_certificate(request: web.Request) -> web.StreamResponse:
     """GET one, by fingerprint or the beginning of it."""
-    found = gateway(request).services.trust.get(request.match_info["fingerprint"])
-    if not _visible(caller(request), found):
-        raise ForbiddenError
+    found = gateway(request).services.trust.get(request.match_info["fingerprint"], caller(request))
     return sync(found, etag=etag_of(found))
 
 

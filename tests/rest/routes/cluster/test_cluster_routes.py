@@ -35,7 +35,7 @@ class Api:
         server.address = f"127.0.0.1:{free_port()}"
         server.config["core.https_address"] = server.address
         self.events = EventHub(location=lambda: server.identity.location)
-        server.publish = self.events.lifecycle
+        server.publish, server.publish_token = self.events.lifecycle, self.events.publish
         self.seen: list[dict[str, Any]] = []
         self.events.tap(
             lambda event: self.seen.append(json.loads(event.encoded)) if event.kind == "lifecycle" else None

@@ -13,7 +13,7 @@ from msgspec.structs import replace
 
 from incus_actors import __version__, lazy
 from incus_actors.actors.cluster.balance import BalanceActor, loads
-from incus_actors.actors.cluster.evacuation import EvacuationActor, Mover
+from incus_actors.actors.cluster.evacuation import EvacuationActor
 from incus_actors.actors.cluster.evacuation_messages import EVACUATION_PATH
 from incus_actors.actors.cluster.heartbeat_actor import PATH as HEARTBEAT_PATH
 from incus_actors.actors.cluster.heartbeat_actor import HeartbeatActor, LinkUp, OwnFacts, Tick
@@ -46,7 +46,7 @@ from incus_actors.actors.leases.keeper import LeaseKeeper
 from incus_actors.actors.networks.messages import NETWORKS_PATH
 from incus_actors.actors.networks.network import NetworkActor
 from incus_actors.actors.plans.actor import PlansActor
-from incus_actors.actors.plans.kinds import Kind, Kinds
+from incus_actors.actors.plans.kinds import Kinds
 from incus_actors.actors.plans.messages import PLANS_PATH
 from incus_actors.actors.runtime.actor import ChildSpec
 from incus_actors.actors.storage.storage import StorageActor
@@ -63,17 +63,20 @@ from incus_actors.gateway.routing import Routing
 from incus_actors.gateway.volume_transfer import MemberVolumes
 from incus_actors.model.api_extensions import API_EXTENSIONS
 from incus_actors.services.cluster.members import offline_threshold_s
+from incus_actors.services.registry import Services
 from incus_actors.services.server.warnings import WarningKind, WarningService
+from incus_actors.services.storage.pool_keeper import PoolKeeper
 from incus_actors.state.kept_reader import KeptReader
 from incus_actors.state.queries.cluster import instance_counts
 from incus_actors.state.schema import SCHEMA_VERSION
 from incus_actors.tasks import SETTLE_S, gathered, spawn
 
 with lazy.imports():
-    from incus_actors.actors.cluster.evacuation_plans import Choose, EvacuationPlans
+    from incus_actors.actors.cluster.evacuation_plans import EvacuationPlans
     from incus_actors.actors.instances.plans import InstancePlans
     from incus_actors.actors.instances.recovery import Beginnings, RecoveryPlans
     from incus_actors.actors.storage.plans import VolumePlans
+    from incus_actors.services.cluster.evacuation import Moves
 
 log = logging.getLogger(__name__)
 
@@ -87,16 +90,9 @@ def foundation(shared: Shared) -> list[ChildSpec]:
     return [raft_spec(shared.consensus), transport_spec(shared.lanes, shared.consensus, link_up)]
 
 
-def upper_actors(
-    shared: Shared,
-    host: Host,
-    candidates: Callable[[], list[Candidate]],
-    mover: Mover,
-    choose: Choose,
-    of_services: Iterable[Callable[[], Iterable[Kind]]],
-) -> list[ChildSpec]:
+def upper_actors(shared: Shared, host: Host, services: Services, pools: PoolKeeper) -> list[ChildSpec]:
     """Return every actor that may restart without the daemon: each is a permanent child of the root. They stop in the
-    opposite order. `of_services`: the kinds of plans whose steps are services'."""
+    opposite order."""
     kept = shared.kept
     others = Routing(database=lambda: kept, member_id=shared.member_id).others
     relay = EventRelay(shared.events, shared.operations, system=shared.actors, members=others)
@@ -105,22 +101,9 @@ def upper_actors(
     shared.actors.on_trouble = _warns_of_trouble(shared, warnings)
     volumes = MemberVolumes(shared.forwarder)
     protected = _protected(shared, host, warnings, volumes)
-    beginnings = lazy.built(Beginnings, host, shared.actors, protected.copies)
-    kinds = Kinds(
-        *of_services,
-        lambda: InstancePlans(host, shared.actors, beginnings).kinds(),
-        lambda: VolumePlans(host, shared.actors).kinds(),
-        lambda: RecoveryPlans(host, shared.actors, beginnings).kinds(),
-        lambda: EvacuationPlans(host, shared.actors, candidates, choose).kinds(),
-    )
-    leader_tools = LeaderTools(
-        consensus=shared.consensus,
-        database=kept,
-        heartbeats=shared.heartbeats,
-        plans=lambda term: PlansActor(host, kinds, term=term),
-        takeover=lambda term: TakeoverActor(host, shared.heartbeats, term, shared.hooks.first),
-        balance=lambda term: BalanceActor(host, term, lambda: loads(candidates(), shared.heartbeats, host.member_id())),
-    )
+    kinds = _plan_kinds(shared, host, services, pools, protected.copies)
+    leader_tools = _leader_tools(shared, host, kinds, services.members.candidates)
+    mover = lazy.built(Moves, services.instances.moves)
     fetcher = lazy.built(MemberImages, shared.forwarder)
     specs = [
         ChildSpec("events", lambda: EventRelayActor(relay)),
@@ -145,6 +128,32 @@ def upper_actors(
         ChildSpec(STATES_PATH, lambda: InstanceStatesActor(host)),
     ]
     return [replace(spec, max_restarts=None) for spec in specs]  # whatever one of them meets, the others go on
+
+
+def _plan_kinds(shared: Shared, host: Host, services: Services, pools: PoolKeeper, copies: CopiesByPool) -> Kinds:
+    """Return every kind of plan (docs/plans.md); each group is built when one of them is first needed."""
+    beginnings = lazy.built(Beginnings, host, shared.actors, copies)
+    candidates, choose = services.members.candidates, services.instances.placer.evacuation_target
+    return Kinds(
+        pools.kinds,
+        lambda: services.network_changes.kinds(),  # noqa: PLW0108 - would build it now
+        lambda: InstancePlans(host, shared.actors, beginnings).kinds(),
+        lambda: VolumePlans(host, shared.actors).kinds(),
+        lambda: RecoveryPlans(host, shared.actors, beginnings).kinds(),
+        lambda: EvacuationPlans(host, shared.actors, candidates, choose).kinds(),
+    )
+
+
+def _leader_tools(shared: Shared, host: Host, kinds: Kinds, candidates: Callable[[], list[Candidate]]) -> LeaderTools:
+    """Return what the leader's actors are made of, anew for each term."""
+    return LeaderTools(
+        consensus=shared.consensus,
+        database=shared.kept,
+        heartbeats=shared.heartbeats,
+        plans=lambda term: PlansActor(host, kinds, term=term),
+        takeover=lambda term: TakeoverActor(host, shared.heartbeats, term, shared.hooks.first),
+        balance=lambda term: BalanceActor(host, term, lambda: loads(candidates(), shared.heartbeats, host.member_id())),
+    )
 
 
 class _Protected(NamedTuple):

@@ -12,7 +12,7 @@ from functools import partial
 from msgspec import Struct
 
 from incus_actors import lazy
-from incus_actors.actors.host import STORAGE_PATH
+from incus_actors.actors.host import STORAGE_PATH, Host
 from incus_actors.actors.networks.messages import NETWORKS_PATH, Converge
 from incus_actors.actors.runtime.actor import ChildSpec
 from incus_actors.actors.runtime.system import ActorSystem
@@ -42,9 +42,6 @@ from incus_actors.services.server.kernel_limits import KernelLimits
 from incus_actors.services.storage.pool_keeper import PoolKeeper, StorageActorPools
 from incus_actors.settings import Settings
 from incus_actors.state.database import Database
-
-with lazy.imports():
-    from incus_actors.services.cluster.evacuation import Moves
 
 
 class Parts(Struct):
@@ -92,24 +89,14 @@ def build_parts(
     OSError."""
     shared = build_shared(settings)
     host = build_host(shared)
-    config = ServerConfigService(
-        consensus=shared.consensus,
-        database=shared.kept,
-        identity=shared.identity,
-        lifecycle=shared.events.lifecycle,
-    )
-    shared.drivers.machines.host.emulation = partial(_emulation, config)
     keeper = _pool_keeper(shared)
-    cluster = build_cluster(shared, _hooks(shared, keeper, reload, listen_also), config)
-    shared.operations.tokens = cluster.token_operations
-    config.mover = cluster.address
-    services = build_services(shared, host, keeper, cluster, config)
+    services = _services(shared, host, keeper, _hooks(shared, keeper, reload, listen_also))
     host.guests = guests = GuestApi(host, lazy.built(GuestService, host, services.images))
     journal = RoleJournal()
     changes = Journal(shared.database, begin=shared.consensus.note_changes, catch_up=shared.consensus.read_barrier)
     shared.consensus.subscribe_changes(changes.add)
-    services.instances.placer.ask = shared.hooks.place
     gateway = _gateway(shared, services, journal, shutdown=shutdown, end=end)
+    daemon = str(shared.incarnation)
     return Parts(
         consensus=shared.consensus,
         database=shared.database,
@@ -126,24 +113,29 @@ def build_parts(
         guests=guests,
         journal=journal,
         changes=changes,
-        claims=Claims(
-            shared.consensus,
-            shared.database,
-            daemon=str(shared.incarnation),
-            is_alive=shared.heartbeats.is_alive,
-        ),
+        claims=Claims(shared.consensus, shared.database, daemon=daemon, is_alive=shared.heartbeats.is_alive),
         limits=KernelLimits(services.warnings, shared.member_id, host.certain),
-        daemon=str(shared.incarnation),
+        daemon=daemon,
         foundation=foundation(shared),
-        upper_actors=upper_actors(
-            shared,
-            host,
-            cluster.members.candidates,
-            lazy.built(Moves, services.instances.moves),
-            services.instances.placer.evacuation_target,
-            (keeper.kinds, lambda: services.network_changes.kinds()),  # noqa: PLW0108 - would build it now
-        ),
+        upper_actors=upper_actors(shared, host, services, keeper),
     )
+
+
+def _services(shared: Shared, host: Host, keeper: PoolKeeper, hooks: DaemonHooks) -> Services:
+    """Build them, and give what was built before them what it needs of them."""
+    config = ServerConfigService(
+        consensus=shared.consensus,
+        database=shared.kept,
+        identity=shared.identity,
+        lifecycle=shared.events.lifecycle,
+    )
+    shared.drivers.machines.host.emulation = partial(_emulation, config)
+    cluster = build_cluster(shared, hooks, config)
+    shared.operations.tokens = cluster.token_operations
+    config.mover = cluster.address
+    services = build_services(shared, host, keeper, cluster, config)
+    services.instances.placer.ask = shared.hooks.place
+    return services
 
 
 def _pool_keeper(shared: Shared) -> PoolKeeper:

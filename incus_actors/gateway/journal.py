@@ -221,6 +221,13 @@ class Journal:
         self._bytes = 0
         self._floor = self._reached = position_of(self._database)
 
+    async def _begin_once(self) -> None:
+        if self._begin is not None:
+            await self._begin()
+            if self._begin is not None:  # of several at once, the first to come back
+                self._begin = None
+                self._restart()
+
     async def follow(self, since: int | None, pattern: str, viewer: Viewer) -> AsyncGenerator[News, None]:
         """Give what happens behind `since` (None: from now on) to objects whose path matches, in order and once."""
         await self._turnstile.enter(viewer.name)
@@ -229,11 +236,7 @@ class Journal:
         def wanted(change: Change) -> bool:
             return paths.matches(change.path) and viewer.sees(change)
 
-        if self._begin is not None:
-            await self._begin()
-            if self._begin is not None:  # of several at once, the first to come back
-                self._begin = None
-                self._restart()
+        await self._begin_once()
         position = told = self._reached if since is None else since
         yield News("at", position)
         if await self._never_was(position):

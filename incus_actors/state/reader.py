@@ -33,6 +33,14 @@ def has_table(db: Reader, name: str) -> bool:
     return db.scalar("SELECT 1 FROM sqlite_master WHERE type = 'table' AND name = ?", (name,)) is not None
 
 
+def grouped(db: Reader, sql: str, params: Sequence[Value] = ()) -> dict[int, list[Any]]:
+    """Return for each id in the first column what stands beside it in the second, in the order of the rows."""
+    found: dict[int, list[Any]] = {}
+    for owner, value in db.query(sql, params):
+        found.setdefault(owner, []).append(value)
+    return found
+
+
 #: What every client can read as a time; one that isn't makes a client give up a whole list.
 _TIME = re.compile(r"\d{4}-[01]\d-[0-3]\dT[0-2]\d:[0-5]\d:[0-5]\d(\.\d{1,9})?(Z|[+-]\d\d:\d\d)", re.ASCII)
 

@@ -368,11 +368,7 @@ class DownloadsActor(Actor):
             profiles = instance_queries.profile_ids(database, wish.project, set(wish.profiles))
             known = queries.find(database, wish.project, files.fingerprint)
         properties = {**(offer.properties or metadata.properties), **wish.properties}
-        size = (
-            characters(properties)
-            if origin.confined
-            else sum(len(key) + len(value) for key, value in properties.items())
-        )
+        size = characters(properties) if origin.confined else sum(map(len, (*properties, *properties.values())))
         if size > PROPERTIES_MAX:
             raise MemberError(f'The properties of image "{files.fingerprint[:12]}" are too long')
         new = NewImage(

@@ -113,6 +113,9 @@ class InstanceActor(Actor):
                 if self._clean_stop is None:  # else it is about to end by itself
                     self.context.stop()
                 return None
+        return await self._receive_unless_stopping(message)
+
+    async def _receive_unless_stopping(self, message: object) -> object:
         if not isinstance(message, Resume | Settle):
             check_no_plan(self._host, self._id)
         check_free(self._clean_stop is not None, "stop")

@@ -118,12 +118,7 @@ class MovePlans:
         backups = None if to == host.member_id() else leaving(host, old_volume_id, options.sent)
         if not options.live and self._stays_itself(record, volume, options, work):
             if self._shared(volume, to):
-                going(host.database(), record.id, to)  # raises while the instance still runs
-                await self._backups_first(backups, old_volume_id, to)
-                await self._stop(record)
-                work.turn = to
-                leased, volumes = leases.there(host.database()), going(host.database(), record.id, to)
-                return transactions.switch_shared(record.id, record.node_id, to, leased=leased, volumes=volumes)
+                return await self._by_rows(work, record, to, backups)
             if (given := await self._by_copy(record, volume, to, options)) is not None:
                 work.turn = to
                 return given
@@ -200,6 +195,18 @@ class MovePlans:
             if departure:
                 wish = TakeBackups(self._host.member_id(), departure, volume_id)
                 await self._system.ref(ARRIVALS_PATH, to).ask(wish, deadline_s=WORK_S)
+
+    async def _by_rows(
+        self, work: Work, record: InstanceRecord, to: int, backups: LeavingBackups | None
+    ) -> Transaction:
+        """In a pool that both members share no file of the volume travels."""
+        host = self._host
+        going(host.database(), record.id, to)  # raises while the instance still runs
+        await self._backups_first(backups, self._volume_id(record), to)
+        await self._stop(record)
+        work.turn = to
+        leased, volumes = leases.there(host.database()), going(host.database(), record.id, to)
+        return transactions.switch_shared(record.id, record.node_id, to, leased=leased, volumes=volumes)
 
     async def _by_copy(
         self, record: InstanceRecord, volume: VolumeSpec, to: int, options: MoveOptions

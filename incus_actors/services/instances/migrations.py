@@ -75,7 +75,7 @@ class InstanceMigrationService:
         backups: InstanceBackupService,
         creator: InstanceCreator,
         refreshes: InstanceRefreshService,
-        post: VolumeMigrator,
+        migrator: VolumeMigrator,
     ) -> None:
         self._host = host
         self._system = system
@@ -84,7 +84,7 @@ class InstanceMigrationService:
         self._backups = backups
         self._creator = creator
         self._refreshes = refreshes
-        self._post = post
+        self._migrator = migrator
 
     # --- to another server ----------------------------------------------------------------------------------
 
@@ -113,7 +113,7 @@ class InstanceMigrationService:
         )
         row = root_volume(self._host.database(), record)
         shown = {_NAMES.get(name, name): value for name, value in index.items()}
-        await self._post.send(Parcel(row, header, shown, departing.snapshot), line)
+        await self._migrator.send(Parcel(row, header, shown, departing.snapshot), line)
 
     # --- from another server --------------------------------------------------------------------------------
 
@@ -146,7 +146,7 @@ class InstanceMigrationService:
             await self._creator.make(checked, origin, fill, report, caller)
 
         try:
-            await self._post.take(line, counted, receive, limited=limited)
+            await self._migrator.take(line, counted, receive, limited=limited)
         except ApiError as error:
             raise _failed(error) from error
 
@@ -202,7 +202,7 @@ class InstanceMigrationService:
 
         known = [(row.name, second(row.created_at)) for row in own]
         try:
-            await self._post.take(line, counter(target.name, report), receive, limited=limited, known=known)
+            await self._migrator.take(line, counter(target.name, report), receive, limited=limited, known=known)
         except ApiError as error:
             raise _failed(error) from error
 

@@ -304,10 +304,7 @@ class StoragePoolService:
             old_local = row.local.get(member_id, {})
             if (put.config or {}).get("source") == "" and "source" in old_local:
                 local["source"] = old_local["source"]  # "" is "not given": the same preseed may come again
-            if old_local.get("source", "") != local.get("source", "") and row.state is not ShareState.PENDING:
-                raise MemberError("Pool source cannot be changed when not in pending state")
-            if old_local.get("size") and not local.get("size") and row.members.get(member_id) is ShareState.CREATED:
-                raise MemberError("Pool cannot be shrunk")
+            _check_what_stays(row, member_id, local)
             await self._change_here(row, member_id, {**shared, **visible(local)})
             keep = patch or target is not None
             description = row.description if put.description is None and keep else put.description or ""
@@ -399,3 +396,12 @@ def _url(pool: str, use: PoolUse, location: str) -> str:
     if use.kind == "profile":
         return url_of("profiles", use.name, project=use.project)
     return url_of("storage-pools", pool, "volumes", "custom", use.name, project=use.project, target=location)
+
+
+def _check_what_stays(row: PoolRow, member_id: int, local: Mapping[str, str]) -> None:
+    """Raise MemberError if a member's own keys would change what a pool that is made can't."""
+    old = row.local.get(member_id, {})
+    if old.get("source", "") != local.get("source", "") and row.state is not ShareState.PENDING:
+        raise MemberError("Pool source cannot be changed when not in pending state")
+    if old.get("size") and not local.get("size") and row.members.get(member_id) is ShareState.CREATED:
+        raise MemberError("Pool cannot be shrunk")

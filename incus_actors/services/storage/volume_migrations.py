@@ -31,12 +31,12 @@ class VolumeMigrationService:
     """Works on the member that has, or gets, the volume."""
 
     def __init__(
-        self, tools: VolumeTools, volumes: VolumeService, refreshes: VolumeRefreshService, post: VolumeMigrator
+        self, tools: VolumeTools, volumes: VolumeService, refreshes: VolumeRefreshService, migrator: VolumeMigrator
     ) -> None:
         self._tools = tools
         self._volumes = volumes
         self._refreshes = refreshes
-        self._post = post
+        self._migrator = migrator
 
     # --- to another server ----------------------------------------------------------------------------------
 
@@ -70,7 +70,7 @@ class VolumeMigrationService:
                 for one in found
             ],
         }
-        await self._post.send(Parcel(row, header, index), line)
+        await self._migrator.send(Parcel(row, header, index), line)
 
     # --- from another server --------------------------------------------------------------------------------
 
@@ -125,9 +125,9 @@ class VolumeMigrationService:
         counted = counter(post.name, report)
         if there is not None:
             known = [(one.name, second(one.created_at)) for one in tools.snapshots(there)]
-            await self._post.take(line, counted, refresh, limited=limited, known=known)
+            await self._migrator.take(line, counted, refresh, limited=limited, known=known)
             return
-        tools.created(await self._post.take(line, counted, make, limited=limited), caller)
+        tools.created(await self._migrator.take(line, counted, make, limited=limited), caller)
 
 
 def _snapshots_in(index: Mapping[str, Any], arrival: Arrival, driver: str, content: str) -> list[NewSnapshot]:

@@ -11,7 +11,7 @@ from typing import Any
 from msgspec import Struct
 
 from incus_actors.model.instances import ZERO_TIME
-from incus_actors.state.reader import Reader, json_object, moment
+from incus_actors.state.reader import Reader, grouped, json_object, moment
 
 TYPES = {1: "client", 2: "server", 3: "metrics"}
 TYPE_NUMBERS = {name: number for number, name in TYPES.items()}
@@ -59,12 +59,11 @@ def open_to_limited(db: Reader, project: str) -> bool:
 
 def certificates(db: Reader, fingerprint_prefix: str = "") -> list[CertificateRow]:
     """Return the certificates whose fingerprint begins so, in order of id."""
-    projects: dict[int, list[str]] = {}
-    for row in db.query(
+    projects = grouped(
+        db,
         "SELECT c.certificate_id, p.name FROM certificates_projects c JOIN projects p ON p.id = c.project_id"
-        " ORDER BY p.name"
-    ):
-        projects.setdefault(row[0], []).append(row[1])
+        " ORDER BY p.name",
+    )
     return [
         CertificateRow(
             id=row["id"],

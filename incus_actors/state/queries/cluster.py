@@ -12,7 +12,7 @@ from msgspec import Struct
 
 from incus_actors.domain.members import ROLE_NAMES, MemberFacts, expiry_seconds
 from incus_actors.model.instances import ZERO_TIME
-from incus_actors.state.reader import Reader, has_table, json_object, moment
+from incus_actors.state.reader import Reader, grouped, has_table, json_object, moment
 
 _MEMBERS = (
     "SELECT n.id, n.name, n.description, n.address, n.state, n.arch,"
@@ -58,18 +58,15 @@ def members(db: Reader, *, pending: bool = False) -> list[MemberFacts]:
     """Return all members in order of id; those that are still joining only if `pending`."""
     where = "" if pending else " WHERE n.state <> 1"
     rows = db.query(f"{_MEMBERS}{where} ORDER BY n.id")
-    roles: dict[int, list[int]] = {}
-    for row in db.query("SELECT node_id, role FROM nodes_roles ORDER BY node_id, role"):
-        roles.setdefault(row[0], []).append(row[1])
+    roles = grouped(db, "SELECT node_id, role FROM nodes_roles ORDER BY node_id, role")
     config: dict[int, dict[str, str]] = {}
     for row in db.query("SELECT node_id, key, value FROM nodes_config ORDER BY node_id, key"):
         config.setdefault(row[0], {})[row[1]] = row[2]
-    groups: dict[int, list[str]] = {}
-    for row in db.query(
+    groups = grouped(
+        db,
         "SELECT g.node_id, c.name FROM nodes_cluster_groups g JOIN cluster_groups c ON c.id = g.group_id"
-        " ORDER BY g.node_id, c.name"
-    ):
-        groups.setdefault(row[0], []).append(row[1])
+        " ORDER BY g.node_id, c.name",
+    )
     return [
         MemberFacts(
             id=row["id"],

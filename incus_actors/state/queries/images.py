@@ -16,7 +16,7 @@ from incus_actors.model.images import Image, ImageAlias, ImageAliasName, ImageUp
 from incus_actors.model.instances import ZERO_TIME
 from incus_actors.model.transaction import Value
 from incus_actors.state.queries.projects import owner_id
-from incus_actors.state.reader import Reader, moment
+from incus_actors.state.reader import Reader, grouped, moment
 from incus_actors.state.transactions.images import LIMITED, NAMED_BY
 
 _TYPES = {0: "container", 1: "virtual-machine"}
@@ -86,13 +86,12 @@ def _load(db: Reader, where: str, params: tuple[Value, ...], *, whole: bool = Tr
     names = f"SELECT image_id, name, description FROM images_aliases WHERE image_id {scope} ORDER BY id"
     for owner, name, description in db.query(names, params) if whole else ():
         aliases.setdefault(owner, []).append(ImageAliasName(name=name, description=description))
-    profiles: dict[int, list[str]] = {}
-    for owner, name in db.query(
+    profiles = grouped(
+        db,
         f"SELECT ip.image_id, p.name FROM images_profiles ip JOIN profiles p ON p.id = ip.profile_id"
         f" WHERE ip.image_id {scope} ORDER BY p.name",
         params,
-    ):
-        profiles.setdefault(owner, []).append(name)
+    )
     sources: dict[int, ImageUpdateSource] = {}
     confined: dict[int, bool] = {}
     for row in db.query(f"SELECT * FROM images_source WHERE image_id {scope} ORDER BY id", params):
@@ -105,13 +104,12 @@ def _load(db: Reader, where: str, params: tuple[Value, ...], *, whole: bool = Tr
             protocol=PROTOCOLS.get(row["protocol"], ""),
             server=row["server"],
         )
-    locations: dict[int, list[str]] = {}
-    for owner, name in db.query(
+    locations = grouped(
+        db,
         f"SELECT n.image_id, m.name FROM images_nodes n JOIN nodes m ON m.id = n.node_id WHERE n.image_id {scope}"
         " ORDER BY m.name",
         params,
-    ):
-        locations.setdefault(owner, []).append(name)
+    )
     records = []
     for row in rows:
         image = _image(row, properties.get(row["id"], {}), aliases.get(row["id"], []), profiles.get(row["id"], []))

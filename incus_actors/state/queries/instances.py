@@ -30,7 +30,7 @@ from incus_actors.state.queries.portions import (
     packed,
 )
 from incus_actors.state.queries.projects import owner_id
-from incus_actors.state.reader import Reader
+from incus_actors.state.reader import Reader, grouped
 from incus_actors.state.schema import STANDALONE_NAME
 
 Config = dict[str, str]
@@ -269,12 +269,11 @@ def _load(db: Reader, where: str, params: tuple[Value, ...], keys: str = "") -> 
         db, f"SELECT instance_id, key, value FROM instances_config WHERE instance_id {scope}{keys} ORDER BY key", ids
     )
     devices = _devices(db, "instances", "instance", scope, ids, whole=not keys)
-    applied: dict[int, list[int]] = {}
-    for row in db.query(
+    applied = grouped(
+        db,
         f"SELECT instance_id, profile_id FROM instances_profiles WHERE instance_id {scope} ORDER BY apply_order, id",
         ids,
-    ):
-        applied.setdefault(row[0], []).append(row[1])
+    )
     layers = profile_layers(db, {profile for found in applied.values() for profile in found}, keys)
     phases = plans.phases(db, "instance")
     records = []

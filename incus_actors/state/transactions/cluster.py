@@ -133,14 +133,8 @@ def accept(
         *_trust(newcomer.server),
     ]
     if token_uuid is None:
-        guards.append(
-            Guard(
-                "SELECT name FROM certificates WHERE fingerprint = ? AND type = ?",
-                (newcomer.server.fingerprint, CERTIFICATE_SERVER),
-                ((name,),),
-                "token",
-            )
-        )
+        trusted = "SELECT name FROM certificates WHERE fingerprint = ? AND type = ?"
+        guards.append(Guard(trusted, (newcomer.server.fingerprint, CERTIFICATE_SERVER), ((name,),), "token"))
     else:
         guards.append(Guard("SELECT COUNT(*) FROM cluster_tokens WHERE uuid = ?", (token_uuid,), ((1,),), "token"))
         statements.append(Statement("DELETE FROM cluster_tokens WHERE uuid = ?", (token_uuid,)))

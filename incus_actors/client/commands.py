@@ -7,7 +7,9 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+from collections.abc import Awaitable, Callable
 from contextlib import AbstractAsyncContextManager
+from functools import partial
 from typing import TYPE_CHECKING, Any
 
 from msgspec import Struct
@@ -20,6 +22,7 @@ if TYPE_CHECKING:
     from incus_actors.client.link import Talk
 
 _JOINED = "joined"  #: the one stream of a command without input (docs/rest-api.md 9)
+_Pump = Callable[["Talk"], Awaitable[None]]
 
 
 class Result(Struct, frozen=True):
@@ -53,10 +56,13 @@ class _Command:
         self.problems: list[ScriptError] = []
         self._cluster, self._operation = cluster, operation
         self.written = {1: bytearray(), 2: bytearray()}  #: stdout and stderr
-        joined = _JOINED in operation["metadata"]["fds"]
-        self._held = [] if joined else [spawn(self._hold(), name=f"hold on a command in {name}")]
-        fds = (_JOINED,) if joined else ("0", "1", "2")
-        self.streams = [spawn(self._whole(fd, stdin), name=f"{fd} of a command in {name}") for fd in fds]
+        self._held = []
+        pumps: dict[str, _Pump] = {_JOINED: partial(_read, self._numbered)}
+        if _JOINED not in operation["metadata"]["fds"]:
+            self._held.append(spawn(self._hold(), name=f"hold on a command in {name}"))
+            pumps = {"0": partial(_write, stdin)}
+            pumps |= {str(number): partial(_read, kept.extend) for number, kept in self.written.items()}
+        self.streams = [spawn(self._whole(fd, pump), name=f"{fd} of a command in {name}") for fd, pump in pumps.items()]
         self.ended = spawn(self._end(), name=f"end of a command in {name}")
 
     def close(self) -> None:
@@ -68,20 +74,13 @@ class _Command:
         query = {"secret": self._operation["metadata"]["fds"][fd]}
         return self._cluster.talk("operations.websocket.get", query=query, id=self._operation["id"])
 
-    async def _whole(self, fd: str, stdin: bytes) -> None:
+    def _numbered(self, piece: bytes) -> None:
+        self.written[piece[0]] += piece[1:]
+
+    async def _whole(self, fd: str, pump: _Pump) -> None:
         try:
             async with self._talk(fd) as talk:
-                if fd == "0":
-                    if stdin:
-                        await talk.send(stdin)
-                    await talk.send("")  # the end, as over a websocket
-                while isinstance(piece := await talk.receive(), bytes):
-                    if fd == _JOINED:
-                        self.written[piece[0]] += piece[1:]
-                    elif fd != "0":
-                        self.written[int(fd)] += piece
-                if piece is None and fd != "0":
-                    raise DisconnectedError("The output of the command broke off")
+                await pump(talk)
         except ScriptError as problem:
             self.problems.append(problem)
             for other in self.streams:
@@ -100,6 +99,21 @@ class _Command:
             async with self._talk("control") as talk:
                 while await talk.receive() is not None:
                     pass
+
+
+async def _write(stdin: bytes, talk: Talk) -> None:
+    if stdin:
+        await talk.send(stdin)
+    await talk.send("")  # the end, as over a websocket
+    while isinstance(await talk.receive(), bytes):
+        pass
+
+
+async def _read(keep: Callable[[bytes], None], talk: Talk) -> None:
+    while isinstance(piece := await talk.receive(), bytes):
+        keep(piece)
+    if piece is None:
+        raise DisconnectedError("The output of the command broke off")
 
 
 async def execute(

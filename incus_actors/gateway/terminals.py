@@ -9,7 +9,8 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
-from typing import TYPE_CHECKING
+from collections.abc import Coroutine
+from typing import TYPE_CHECKING, Any
 
 from incus_actors.drivers.base import ConsoleSession, ExecError, ExecSession
 from incus_actors.errors import ApiError
@@ -38,6 +39,8 @@ if TYPE_CHECKING:
 JOINED = "joined"
 _HANGUP = 1
 _KILL = 9
+#: What goes to a command for as long as it runs, by name; and what comes from it, which is awaited.
+_Pumps = tuple[dict[str, Coroutine[Any, Any, None]], list[Coroutine[Any, Any, int]]]
 
 
 # --- commands ---------------------------------------------------------------------------------------------------
@@ -91,28 +94,30 @@ class _Client:
 
     async def talk(self, session: ExecSession) -> int:
         """Pump until the process has ended and all of its output is sent; return its exit code."""
-        background, connected = [], self.connected
-        if self._sockets is not None:
-            control = JOINED if JOINED in connected else CONTROL
-            background.append(spawn(_control(session, self._sockets, control), name="exec control"))
-        if JOINED in connected:
-            session.stdin.close()
-            streams = enumerate((session.stdout, session.stderr), start=1)
-            outputs = [_numbered(reader, number, connected[JOINED]) for number, reader in streams if reader is not None]
-        elif session.interactive:
-            background.append(spawn(_terminal_input(session, connected.get("0")), name="exec terminal"))
-            outputs = [_output(session.stdout, connected.get("0"))]
-        else:
-            background.append(spawn(_input(session, connected.get("0")), name="exec stdin"))
-            outputs = [_output(session.stdout, connected.get("1"))]
-            if session.stderr is not None:
-                outputs.append(_output(session.stderr, connected.get("2")))
+        inputs, outputs = self._joined(session) if JOINED in self.connected else self._apart(session)
+        background = [spawn(pump, name=f"exec {name}") for name, pump in inputs.items()]
         try:
             *_, code = await asyncio.gather(*outputs, session.wait())
         finally:
             for task in background:
                 task.cancel()
         return code
+
+    def _joined(self, session: ExecSession) -> _Pumps:
+        assert self._sockets is not None
+        session.stdin.close()
+        streams = enumerate((session.stdout, session.stderr), start=1)
+        outputs = [_numbered(one, number, self.connected[JOINED]) for number, one in streams if one is not None]
+        return {"control": _control(session, self._sockets, JOINED)}, outputs
+
+    def _apart(self, session: ExecSession) -> _Pumps:
+        socket = self.connected.get
+        inputs = {} if self._sockets is None else {"control": _control(session, self._sockets, CONTROL)}
+        if session.interactive:
+            return {**inputs, "terminal": _terminal_input(session, socket("0"))}, [_output(session.stdout, socket("0"))]
+        streams = {"1": session.stdout, "2": session.stderr}
+        outputs = [_output(one, socket(fd)) for fd, one in streams.items() if one is not None]
+        return {**inputs, "stdin": _input(session, socket("0"))}, outputs
 
 
 async def _output(reader: asyncio.StreamReader, socket: OperationSocket | None) -> int:

@@ -1,12 +1,12 @@
 """How the copies of this member's instances stand, for heartbeats, `ha status` and metrics.
 
-Owns one walk through all chains, and the forms in which others want its result; called by sender.py. Must change nothing.
+Owns the forms in which others want it, each of which works out only what it tells; called by sender.py. Must change nothing.
 """
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Mapping
-from typing import Final, NamedTuple
+from collections.abc import Mapping
+from typing import Final
 
 from incus_actors.actors.copies.kept import Kept
 from incus_actors.clock import Moment
@@ -14,32 +14,26 @@ from incus_actors.clock import Moment
 TAKEN: Final = "it has another volume with the name of one that is attached"
 
 
-class Standing(NamedTuple):
-    """One copy."""
-
-    instance_id: int
-    member: int
-    age_ms: int | None = None  #: None while it is not whole
-    newest: str = ""  #: the newest generation that the member has said to have on its disk
-    problem: str = ""  #: what keeps it from following
-    stuck: bool = False
-
-
 class Standings:
-    """All copies at one moment. `now_ms`: the same moment by `raw_ms`."""
+    """All copies now: to be asked at once, before a chain changes. `now_ms`: the same moment by `raw_ms`."""
 
     def __init__(self, instances: Mapping[int, Kept], now: Moment, now_ms: int) -> None:
-        self._all = [copy for one, kept in instances.items() for copy in _of(one, kept, now, now_ms)]
+        self._instances, self._now, self._now_ms = instances, now, now_ms
 
     def report(self) -> list[list[object]]:
         """Return (instance, member, age in ms or -1, what keeps it from following) of every copy."""
-        return [
-            [one.instance_id, one.member, -1 if one.age_ms is None else one.age_ms, one.problem] for one in self._all
-        ]
+        found: list[list[object]] = []
+        for one, kept in self._instances.items():
+            ages = kept.chain.ages(self._now)
+            for member, follower in kept.chain.followers.items():
+                problem = "" if kept.comes(member) else follower.problem or kept.problem
+                found.append([one, member, ages.get(member, -1), problem])
+            found += [[one, member, -1, TAKEN] for member in sorted(kept.taken)]
+        return found
 
     def exposed(self) -> tuple[tuple[int, int, int], ...]:
         """Return (instance, member, age in ms) of every copy that is whole: others are to know it when this member is dead."""
-        return tuple((one.instance_id, one.member, one.age_ms) for one in self._all if one.age_ms is not None)
+        return tuple((one, *age) for one, kept in self._instances.items() for age in kept.chain.ages(self._now).items())
 
     def exposed_s(self) -> dict[int, float]:
         """Return for each instance with a copy what would be lost now, in seconds."""
@@ -50,18 +44,18 @@ class Standings:
 
     def confirmed(self) -> tuple[tuple[int, int, str], ...]:
         """Return (instance, member, its newest generation) of every copy that has one."""
-        return tuple((one.instance_id, one.member, one.newest) for one in self._all if one.newest)
+        return tuple(
+            (one, member, follower.newest)
+            for one, kept in self._instances.items()
+            for member, follower in kept.chain.followers.items()
+            if follower.newest
+        )
 
     def stuck(self) -> tuple[tuple[int, int], ...]:
         """Return (instance, member) of every copy that the leader had better place elsewhere."""
-        return tuple((one.instance_id, one.member) for one in self._all if one.stuck)
-
-
-def _of(instance_id: int, kept: Kept, now: Moment, now_ms: int) -> Iterator[Standing]:
-    ages, stuck = kept.chain.ages(now), kept.chain.stuck(now_ms)
-    for member, follower in kept.chain.followers.items():
-        comes = kept.comes(member)
-        problem = "" if comes else follower.problem or kept.problem
-        yield Standing(instance_id, member, ages.get(member), follower.newest, problem, member in stuck and not comes)
-    for member in sorted(kept.taken):
-        yield Standing(instance_id, member, problem=TAKEN)
+        return tuple(
+            (one, member)
+            for one, kept in self._instances.items()
+            for member in kept.chain.stuck(self._now_ms)
+            if not kept.comes(member)
+        )

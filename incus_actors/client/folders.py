@@ -64,12 +64,12 @@ async def _one_by_one(source: Path, instance: Instance, target: PurePosixPath) -
         await _directory(instance, parent, 0o755)
     turns = asyncio.Semaphore(AT_ONCE)
 
-    async def one(path: Path, target: PurePosixPath) -> None:
+    async def one(path: Path, there: PurePosixPath) -> None:
         async with turns:
             if path.is_symlink():
-                await instance.write(str(target), str(path.readlink()).encode(), kind="symlink")
+                await instance.write(str(there), str(path.readlink()).encode(), kind="symlink")
             else:
-                await push_path(path, instance, str(target))
+                await push_path(path, instance, str(there))
 
     for folder, folders, files in os.walk(source):
         inside = target / PurePosixPath(Path(folder).relative_to(source))

@@ -101,7 +101,7 @@ def build(
     store = lazy.built(BackupStore, host, algorithm)
     refreshes = lazy.built(InstanceRefreshService, host, system, snapshots, lazy.built(VolumeFiles, host, fetch))
     backups = lazy.built(InstanceBackupService, host, system, life, snapshots, store)
-    post = lazy.built(VolumeMigrator, host, system, sender)
+    migrator = lazy.built(VolumeMigrator, host, system, sender)
     found = InstanceUseCases(
         life=life,
         placer=placer,
@@ -114,7 +114,7 @@ def build(
         copies=lazy.built(InstanceCopyService, host, system, creator, lazy.built(Streams, sender, fetch)),
         refreshes=refreshes,
         migrations=lazy.built(
-            InstanceMigrationService, host, system, life, snapshots, backups, creator, refreshes, post
+            InstanceMigrationService, host, system, life, snapshots, backups, creator, refreshes, migrator
         ),
         moves=lazy.built(InstanceMoveService, host, system, life, placer),
         backups=backups,

@@ -12,16 +12,6 @@ import pytest
 
 
 @pytest.fixture
-def incus(cluster, incus_on, image):
-    """The stock client at the first member; instances of the test are removed."""
-    client = incus_on(cluster.members[0])
-    yield client
-    names = client("list", "-f", "csv", "-c", "n").split()
-    if names:
-        client("delete", "-f", *names)
-
-
-@pytest.fixture
 def folder(tmp_path):
     """A folder with all that a push got wrong for somebody: names, links, modes, owners."""
     script = r"""

@@ -13,16 +13,6 @@ import pytest
 from incus_actors.testing.lab.cluster import wait_for
 
 
-@pytest.fixture
-def incus(cluster, incus_on, image):
-    """The stock client at the first member; instances of the test are removed."""
-    client = incus_on(cluster.members[0])
-    yield client
-    names = client("list", "-f", "csv", "-c", "n").split()
-    if names:
-        client("delete", "-f", *names)
-
-
 def test_launch_spreads_over_the_members_and_every_member_can_use_them(incus, cluster, incus_on) -> None:
     for number in range(6):
         incus("launch", "tiny", f"c{number}")

@@ -7,16 +7,6 @@ import json
 import pytest
 
 
-@pytest.fixture
-def incus(cluster, incus_on, image):
-    """The stock client at the first member; instances of the test are removed."""
-    client = incus_on(cluster.members[0])
-    yield client
-    names = client("list", "-f", "csv", "-c", "n").split()
-    if names:
-        client("delete", "-f", *names)
-
-
 def test_snapshots_copies_and_moves(incus, cluster, incus_on) -> None:
     incus("launch", "tiny", "a1", "--target", "m2", "-c", "user.colour=blue")
     incus("exec", "a1", "--", "sh", "-c", "echo 1 >/root-file")

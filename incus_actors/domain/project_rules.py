@@ -14,6 +14,7 @@ from incus_actors import lazy
 from incus_actors.domain.instances import is_root_disk
 from incus_actors.domain.leases.leases import TARGETS
 from incus_actors.errors import ForbiddenError, MemberError
+from incus_actors.model import config_keys
 from incus_actors.model.config_values import is_true
 from incus_actors.model.network_values import items, parse_network
 
@@ -30,19 +31,17 @@ _LOW_LEVEL: Final = frozenset(
         "limits.memory.swap",
         "linux.kernel_modules",
         "linux.kernel_modules.load",
-        "raw.apparmor",
-        "raw.lxc",
-        "raw.seccomp",
         "security.guestapi.images",
         "security.idmap.base",
         "security.idmap.size",
         "security.syscalls.intercept.mount.allowed",
+        "security.syscalls.intercept.mount.fuse",
         "security.syscalls.intercept.mount.shift",
         "security.syscalls.intercept.sched_setscheduler",
     }
 )
-_LOW_LEVEL_VM: Final = frozenset({"boot.host_shutdown_timeout", "limits.memory.hugepages", "raw.qemu", "raw.qemu.conf"})
-#: Type of instances → (key of the project, what it restricts); a profile may be for either.
+_LOW_LEVEL_VM: Final = frozenset({"boot.host_shutdown_action", "boot.host_shutdown_timeout", "limits.memory.hugepages"})
+#: Type of instances → (key of the project, what it restricts besides all `raw.*` of that type); a profile may be for either.
 _LOW_LEVELS: Final = {
     "container": ("restricted.containers.lowlevel", _LOW_LEVEL),
     "virtual-machine": ("restricted.virtual-machines.lowlevel", _LOW_LEVEL_VM),
@@ -157,7 +156,12 @@ def _check_key(name: str, project: Config, subject: Subject, key: str, value: st
             if not _idmap_allowed(project, line):
                 raise MemberError(f'Use of low-level "raw.idmap" element {number} {where} is forbidden')
         return
-    levels = [level for of, (level, keys) in _LOW_LEVELS.items() if subject.type in (of, "profile") and key in keys]
+    raw = config_keys.find("instance", key) if key.startswith("raw.") and key != "raw.idmap" else None
+    levels = [
+        level
+        for of, (level, keys) in _LOW_LEVELS.items()
+        if subject.type in (of, "profile") and (key in keys or (raw is not None and raw.only in ("", of)))
+    ]
     if levels:
         if not any(project.get(level) == "allow" for level in levels):
             raise MemberError(f'Use of low-level config "{key}" {where} is forbidden')

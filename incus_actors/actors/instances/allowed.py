@@ -1,7 +1,7 @@
 """The last look at an instance before this member acts for it: do the restrictions of its project allow it?
 
 Services have asked when it was written down. This is for whatever way they did not think of: a row is never enough to get on
-the host what a project forbids. Used by InstanceActor; must never change anything.
+the host what a project forbids. Used by InstanceActor, and `check_subject` by the services, too; must never change anything.
 """
 
 from __future__ import annotations
@@ -13,9 +13,10 @@ from typing import Final
 from incus_actors.actors.host import Host
 from incus_actors.domain.instance_config import HELD
 from incus_actors.domain.project_limits import larger
-from incus_actors.domain.project_rules import Subject, check_restrictions, restricted
+from incus_actors.domain.project_rules import Config, Subject, check_restrictions, restricted
 from incus_actors.drivers.base import RunStatus
 from incus_actors.errors import BadRequestError, MemberError
+from incus_actors.model.config_values import number_or
 from incus_actors.state.queries import instances, projects
 from incus_actors.state.queries.instances import InstanceRecord
 
@@ -48,10 +49,9 @@ def check_allowed(host: Host, record: InstanceRecord) -> None:
     subject = Subject(record.name, record.type, record.expanded_config, record.expanded_devices)
     config = {} if project is None else project.config
     try:
-        check_restrictions(record.project, config, subject)
+        check_subject(record.project, config, subject)
     except MemberError as error:
         raise BadRequestError(str(error)) from None
-    check_kernel_limits(host, record)
 
 
 def held_keys(host: Host, record: InstanceRecord, *, starting: bool = False) -> dict[str, str | None]:
@@ -74,23 +74,19 @@ def held_keys(host: Host, record: InstanceRecord, *, starting: bool = False) -> 
     return found
 
 
-def check_kernel_limits(host: Host, record: InstanceRecord) -> None:
-    """Raise BadRequestError for `limits.kernel.*` above what processes of this machine have as a rule: with real-time priorities,
-    better niceness or locked memory a tenant takes from all others."""
-    project = projects.project(host.database(), record.project)
-    if (
-        project is None
-        or not restricted(project.config)
-        or project.config.get("restricted.containers.lowlevel") == "allow"
-    ):
+def check_subject(name: str, project: Config, subject: Subject) -> None:
+    """Raise MemberError for what the project `name` forbids an instance or profile. That includes `limits.kernel.*` above what processes of
+    this machine have as a rule: with real-time priorities, better niceness or locked memory a tenant takes from all others."""
+    check_restrictions(name, project, subject)
+    if not restricted(project) or project.get("restricted.containers.lowlevel") == "allow":
         return
-    for key, value in sorted(record.expanded_config.items()):
+    for key, value in sorted(item for item in subject.config.items() if item[0].startswith("limits.kernel.")):
         number = getattr(resource, f"RLIMIT_{key.removeprefix('limits.kernel.').upper()}", None)
-        if not key.startswith("limits.kernel.") or number is None or not value:
+        if number is None or not value:
             continue
-        most, wanted = resource.getrlimit(number)[1], value.rpartition(":")[2].strip()
-        if most != resource.RLIM_INFINITY and not (wanted.isdecimal() and int(wanted) <= most):
-            raise BadRequestError(
-                f'Use of low-level config "{key}" above {most} on {record.type} "{record.name}" of project'
-                f' "{record.project}" is forbidden'
+        most, wanted = resource.getrlimit(number)[1], number_or(value.rpartition(":")[2], -1)
+        if most != resource.RLIM_INFINITY and not 0 <= wanted <= most:
+            raise MemberError(
+                f'Use of low-level config "{key}" above {most} on {subject.type} "{subject.name}" of project'
+                f' "{name}" is forbidden'
             )

@@ -11,10 +11,7 @@ import asyncio
 from collections.abc import Mapping, Sequence
 from typing import Final
 
-from msgspec.structs import replace
-
 from incus_actors.actors.host import INSTANCES_PATH, Host, source_of
-from incus_actors.actors.instances.allowed import check_kernel_limits
 from incus_actors.actors.instances.messages import FOLLOW_S, FollowProfile
 from incus_actors.actors.plans.plans import busy
 from incus_actors.actors.runtime.system import ActorSystem
@@ -116,7 +113,6 @@ class TogetherService:
             keys = {one.key.removeprefix("config."): one.value for one in wanted if one.key != "description"}
             description = next((one.value for one in wanted if one.key == "description"), None)
             update = self._instances.patched(record, InstancePatch(config=keys, description=description), guard, caller)
-            check_kernel_limits(self._host, replace(record, expanded_config=dict(update.config)))
             records.append(record)
             expanded.append((record, update.config, update.devices))
             change = transactions.update(record.id, record.node_id, update.change, (plans.alone(record.id),))

@@ -36,7 +36,7 @@ from incus_actors.state.reader import Reader
 from incus_actors.state.transactions import limits as transactions
 
 with lazy.imports():
-    from incus_actors.actors.instances import snapshot_plans
+    from incus_actors.actors.instances import allowed, snapshot_plans
 
 Config = Mapping[str, str]
 Devices = Mapping[str, Mapping[str, str]]
@@ -253,7 +253,7 @@ def check_creation(db: Reader, project: str, new: Subject, given: Config) -> Tra
     limits.check_room(project, its.config, present.values(), new.type)
     rules.check_given(project, its.config, new, given)
     try:
-        rules.check_restrictions(project, its.config, new)
+        allowed.check_subject(project, its.config, new)
         return joined(_take_devices(db, its, [new]), _take_for_instances(db, its, [new], [], present))
     except MemberError as error:
         raise MemberError(f"Failed checking if instance creation allowed: {error}") from None
@@ -340,7 +340,7 @@ def _check_changed(db: Reader, what: str, project: _Project, changed: Sequence[S
     try:
         devices = _take_devices(db, project, changed)
         for subject in changed:
-            rules.check_restrictions(project.name, project.config, subject)
+            allowed.check_subject(project.name, project.config, subject)
         if not changed or not limits.has_limits(project.config):
             return devices
         names = [subject.name for subject in changed]
@@ -351,9 +351,10 @@ def _check_changed(db: Reader, what: str, project: _Project, changed: Sequence[S
 
 def check_profile_itself(db: Reader, project: str, layer: ProfileLayer, *, creating: bool = False) -> None:
     """Raise MemberError if a restricted project forbids what is in a profile of its own."""
-    config = config_of(db, project)
+    config, subject = config_of(db, project), Subject(layer.name, "profile", layer.config, layer.devices)
     try:
-        rules.check_restrictions(project, config, Subject(layer.name, "profile", layer.config, layer.devices))
+        rules.check_given(project, config, subject, layer.config)
+        allowed.check_subject(project, config, subject)
     except MemberError as error:
         raise MemberError(
             f"Failed checking if profile {'creation' if creating else 'update'} allowed: {error}"
@@ -398,9 +399,10 @@ def check_project(db: Reader, name: str, old: Config, new: Config) -> None:
         keys.append("limits.memory")
     if not keys:
         return
-    for subject in [*present, *_profiles(db, name)]:
+    whole = queries.by_ids(db, [] if row is None else project_queries.with_kernel_limits(db, row.id))
+    for subject in [*present, *map(_subject, whole.values()), *_profiles(db, name)]:
         try:
-            rules.check_restrictions(name, new, subject)
+            allowed.check_subject(name, new, subject)
         except MemberError as error:
             raise MemberError(f'Conflict detected when changing "{keys[0]}" in project "{name}": {error}') from None
 

@@ -153,3 +153,15 @@ def usage(db: Reader, name: str) -> Usage | None:
         (name,),
     )
     return None if row is None else Usage(row[0], row[1], row[2])
+
+
+def with_kernel_limits(db: Reader, project_id: int) -> list[int]:
+    """Return the ids of a project's instances that have `limits.kernel.*`, their own or a profile's: queries for many leave those keys out."""
+    has = "key GLOB 'limits.kernel.*'"
+    rows = db.query(
+        f"SELECT id FROM instances WHERE project_id = ? AND (id IN (SELECT instance_id FROM instances_config WHERE {has}) OR id IN"
+        f" (SELECT instance_id FROM instances_profiles WHERE profile_id IN (SELECT profile_id FROM profiles_config WHERE {has})))"
+        " ORDER BY id",
+        (project_id,),
+    )
+    return [row[0] for row in rows]

@@ -2,20 +2,21 @@
 
 from __future__ import annotations
 
+import json
 import os
 import re
 import resource
+from collections.abc import Awaitable, Callable
+from unittest import mock
 
 import pytest
 from instance_kit import chunks, ignore, machines, until
 
-from incus_actors.actors.host import INSTANCES_PATH
-from incus_actors.actors.instances.instances import ActorFor
-from incus_actors.actors.instances.messages import Start
-from incus_actors.domain.instance_config import HIDDEN_PREFIX
 from incus_actors.drivers.instances import InstanceDrivers
+from incus_actors.drivers.storage.backup_files import Archive
 from incus_actors.errors import ApiError, ForbiddenError
 from incus_actors.model import config_keys
+from incus_actors.model.architectures import native
 from incus_actors.model.instances import (
     InstanceBackupsPost,
     InstancePatch,
@@ -28,49 +29,30 @@ from incus_actors.model.instances import (
 )
 from incus_actors.model.resources import ProfilePut, ProfilesPost, ProjectPut, ProjectsPost
 from incus_actors.model.together import Setting, TogetherPost
+from incus_actors.model.transaction import Statement, Transaction
+from incus_actors.model.volumes import VolumesPost
+from incus_actors.services.instances.rebuild import RebuildPost
 from incus_actors.services.projects.contents import ProjectContents
 from incus_actors.services.projects.profile_followers import ProfileFollowers
 from incus_actors.services.projects.profiles import ProfileService
 from incus_actors.services.projects.projects import ProjectService
 from incus_actors.state.queries import plans as plan_queries
+from incus_actors.state.transactions import instance_snapshots as snapshot_transactions
 from incus_actors.state.transactions import instances as transactions
+from incus_actors.state.transactions import profiles as profile_transactions
+from incus_actors.state.transactions.instance_snapshots import NewInstanceSnapshot
+
+from .forbidden import FORBIDDEN, HARMLESS, KEYS, VM, Case
 
 pytestmark = pytest.mark.skipif(os.geteuid() != 0, reason="unpacks images with owners: run as root")
 
-NIC = {"type": "nic", "nictype": "bridged", "parent": "br0"}
-DISK = {"type": "disk", "source": "/tmp", "path": "/x"}
-#: Key → (the project's other keys, config of an instance, a device of it) that it forbids.
-FORBIDDEN: dict[str, tuple[dict[str, str], dict[str, str], dict[str, str]]] = {
-    "restricted.containers.interception": ({}, {"security.syscalls.intercept.mknod": "true"}, {}),
-    "restricted.containers.lowlevel": ({}, {"boot.host_shutdown_timeout": "5"}, {}),
-    "restricted.containers.nesting": ({}, {"security.nesting": "true"}, {}),
-    "restricted.containers.privilege": ({}, {"security.privileged": "true"}, {}),
-    "restricted.devices.disk": ({}, {}, DISK),
-    "restricted.devices.disk.paths": (
-        {"restricted.devices.disk": "allow", "restricted.devices.disk.paths": "/srv/own"}, {}, DISK
-    ),
-    "restricted.devices.gpu": ({}, {}, {"type": "gpu"}),
-    "restricted.devices.infiniband": ({}, {}, {"type": "infiniband", "nictype": "physical", "parent": "ib0"}),
-    "restricted.devices.nic": ({}, {}, NIC),
-    "restricted.devices.pci": ({}, {}, {"type": "pci", "address": "0000:00:00.0"}),
-    "restricted.devices.proxy": ({}, {}, {"type": "proxy", "listen": "tcp:127.0.0.1:80", "connect": "tcp:127.0.0.1:80"}),
-    "restricted.devices.unix-block": ({}, {}, {"type": "unix-block", "path": "/dev/loop0", "major": "7", "minor": "0"}),
-    "restricted.devices.unix-char": ({}, {}, {"type": "unix-char", "path": "/dev/null"}),
-    "restricted.devices.unix-hotplug": ({}, {}, {"type": "unix-hotplug", "vendorid": "1d6b"}),
-    "restricted.devices.usb": ({}, {}, {"type": "usb", "vendorid": "1d6b"}),
-    "restricted.idmap.gid": ({}, {"raw.idmap": "gid 0 1000"}, {}),
-    "restricted.idmap.uid": ({}, {"raw.idmap": "uid 0 1000"}, {}),
-    "restricted.networks.access": ({"restricted.devices.nic": "allow", "restricted.networks.access": "mine"}, {}, NIC),
-    "restricted.networks.subnets": (
-        {"restricted.devices.nic": "allow", "restricted.networks.subnets": "br0:10.7.0.0/24"},
-        {},
-        {**NIC, "ipv4.routes": "10.7.0.0/25,8.8.8.8/32"},
-    ),
-    "restricted.virtual-machines.lowlevel": ({}, {"raw.qemu": "-S"}, {}),
-}  # fmt: skip
 #: What refuses; no driver has devices of some types, which is said first.
-REFUSALS = re.compile("forbidden|allowed|outside of the subnets|Unsupported device type")
+REFUSALS = re.compile(
+    "forbidden|not allowed|are allowed|outside of the subnets|restricted source path|Unsupported device type|nictype .* not supported"
+)
 ONE, OTHER = ("default", "c1"), ("free", "c3")
+HARMLESS_CASE = Case("")
+ISOLATED = {"security.idmap.isolated": "true"}
 #: Looked at elsewhere: placement, backups and snapshots of volumes, and what there is none of yet.
 ELSEWHERE = {
     "restricted",
@@ -86,16 +68,20 @@ ELSEWHERE = {
 
 def test_no_key_is_forgotten():
     known = {key for key in config_keys._tables()["project"].exact if key.startswith("restricted")}
-    assert known == FORBIDDEN.keys() | ELSEWHERE
+    assert known == {f"restricted.{case.key}" for case in FORBIDDEN} | ELSEWHERE
+    of_instances = {*KEYS.exact, *(spec.name for _, _, spec in KEYS.patterns)}
+    below = tuple(name for name in HARMLESS if name.endswith("."))
+    harmful = {key for key in of_instances if key not in HARMLESS and not key.startswith(below)}
+    assert harmful == {key for case in FORBIDDEN for key in case.config if not key.startswith("limits.kernel.")}
 
 
 class Tenant:
     """Everything that the API lets a tenant do with an instance c1 and a profile `dev` that it has, and with c3 in another project
-    of its, `free`, where nothing is forbidden."""
+    of its, `free`, where nothing is forbidden. `had` gives c3, the snapshot c1/old and the profile `old` what was allowed once."""
 
     def __init__(self, machine) -> None:
         self.machine = machine
-        self.archive = b""
+        self.archive = b"\x1f\x8b"  #: as one begins
         server = machine.server
         followers = ProfileFollowers(server.database, server.actors, lambda _member: True)
         self.profiles = ProfileService(
@@ -111,44 +97,94 @@ class Tenant:
     async def restrict(self, config: dict[str, str]) -> None:
         await self.projects.update("default", ProjectPut(config={"restricted": "true", **config}), patch=True)
 
-    async def had(self, key, config, devices, of) -> None:
-        """It was allowed once: c1 has a snapshot of that time, called `key`, c3 is so still, and there is a backup of it."""
-        instances = self.machine.instances
-        await self.machine.execute("UPDATE instances SET type = 0")
-        for place in (ONE, OTHER):
-            await self._become(place, config, devices)
-        await instances.snapshots.create(*ONE, InstanceSnapshotsPost(name=key))
-        post = InstanceBackupsPost(instance_only=True, compression_algorithm="none")
-        backup = await instances.backups.stream(*OTHER, instances.backups.check_new(*OTHER, post))
-        self.archive = b"".join([chunk async for chunk in backup])
-        await self._become(ONE, {}, {})
-        await self.machine.execute("UPDATE instances SET type = ?", int(of == "virtual-machine"))
+    async def had(self, case: Case) -> None:
+        """Write that down behind the services' backs; only rows differ from case to case, which keeps hundreds of them cheap."""
+        one, config = self.machine.instances.life.record(*ONE), self._with_volatile(ONE, case.config)
+        snapshot = NewInstanceSnapshot("old", "", one.created_at, "", config, case.devices)
+        forget = ("DELETE FROM instances_snapshots", "DELETE FROM storage_volumes_snapshots")
+        await self._commit(
+            *self._project({}),
+            *map(Statement, forget),
+            Statement("UPDATE instances SET type = ?", (int(case.of == VM),)),
+            Statement("UPDATE storage_volumes SET type = ? WHERE name IN ('c1', 'c3')", (3 * (case.of == VM),)),
+            *snapshot_transactions.insert(one.id, snapshot).statements,
+            Statement("UPDATE images SET type = ?", (int(case.of == VM),)),
+            *self._instance(OTHER, case),
+            *self._instance(ONE, HARMLESS_CASE),
+            *self._profile("old", case),
+            *self._profile("dev", HARMLESS_CASE),
+            *self._project(case.restrictions),
+        )
 
-    async def _become(self, place, config, devices) -> None:
-        record = self.machine.instances.life.record(*place)
-        kept = {key: value for key, value in record.config.items() if key.startswith("volatile.")}
-        config = {key: value for key, value in {**kept, **config}.items() if not key.startswith(HIDDEN_PREFIX)}
-        await self.machine.host.commit(transactions.restore(record.id, record.node_id, config, devices))
+    async def _commit(self, *statements: Statement) -> None:
+        await self.machine.host.commit(Transaction(statements, topics=("instances", "profiles", "projects")))
 
-    async def ways(self, key, config, devices, of):
-        """Yield (what is done, the doing of it)."""
-        life, snapshots = self.machine.instances.life, self.machine.instances.snapshots
-        yield "create", self.machine.create("c2", config=config, devices=devices, type=of)
-        kept = {**life.get(*ONE).config, **config}
-        yield "put", life.update(*ONE, InstancePut(config=kept, devices=devices, profiles=["default", "dev"]))
-        yield "patch", life.patch(*ONE, InstancePatch(config=config, devices=devices))
-        yield "profile", self.profiles.update("default", "dev", ProfilePut(config=config, devices=devices))
-        yield "new profile", self.profiles.create("default", ProfilesPost(name="p2", config=config, devices=devices))
-        yield "move", self._move(ONE, InstancePost(name="c2", config=config, devices=devices))
-        yield "move from another project", self._move(OTHER, InstancePost(name="c2", project="default"))
-        yield "copy", self._copy("c3", project="free")
-        yield "copy of a snapshot", self._copy(f"c1/{key}")
-        yield "snapshot restore", snapshots.restore(*ONE, key)
-        if of == "container":  # of others there are no backups
-            yield "backup import", self._take_in()
+    def _with_volatile(self, place, config) -> dict[str, str]:
+        own = self.machine.instances.life.record(*place).config
+        return {key: value for key, value in own.items() if key.startswith("volatile.")} | config
+
+    def _instance(self, place, case: Case) -> tuple[Statement, ...]:
+        record, config = self.machine.instances.life.record(*place), self._with_volatile(place, case.config)
+        return transactions.restore(record.id, record.node_id, config, case.devices).statements
+
+    def _profile(self, name: str, case: Case) -> tuple[Statement, ...]:
+        found = self.machine.database.scalar("SELECT id FROM profiles WHERE name = ?", (name,))
+        return profile_transactions.replace_profile(found, (1, name), (), "", case.config, case.devices).statements
+
+    def _project(self, restrictions: dict[str, str]) -> list[Statement]:
+        add = "INSERT INTO projects_config (project_id, key, value) VALUES (1, ?, ?)"
+        forget = Statement("DELETE FROM projects_config WHERE key LIKE 'restricted%'")
+        return [forget, *(Statement(add, item) for item in restrictions.items())]
+
+    def ways(self, case: Case) -> dict[str, Callable[[], Awaitable[object]]]:
+        """Return what is done → the doing of it."""
+        instances, config, devices = self.machine.instances, case.config, case.devices
+        life, own, old = instances.life, {"config": config, "devices": devices}, ["default", "dev", "old"]
+        put = InstancePut(config=self._with_volatile(ONE, config), devices=devices, profiles=["default", "dev"])
+        empty = {"source": InstanceSource(type="none"), "type": case.of}
+        found = {
+            "create": lambda: self.machine.create("c2", **empty, **own),
+            "create with a profile": lambda: self.machine.create("c2", **empty, profiles=old),
+            "profiles of an image": lambda: self._launch(case.of),
+            "put": lambda: life.update(*ONE, put),
+            "patch": lambda: life.patch(*ONE, InstancePatch(**own)),
+            "another profile": lambda: life.patch(*ONE, InstancePatch(profiles=old)),
+            "changed profile": lambda: self.profiles.update("default", "dev", ProfilePut(**own)),
+            "patched profile": lambda: self.profiles.update("default", "dev", ProfilePut(**own), patch=True),
+            "move": lambda: self._move(ONE, InstancePost(name="c2", **own)),
+            "move with a profile": lambda: self._move(ONE, InstancePost(name="c2", profiles=old)),
+            "move from another project": lambda: self._move(OTHER, InstancePost(name="c2", project="default")),
+            "copy": lambda: self._copy("c3", project="free"),
+            "copy with changes": lambda: self._copy("c1", **own),
+            "copy of a snapshot": lambda: self._copy("c1/old"),
+            "snapshot restore": lambda: instances.snapshots.restore(*ONE, "old"),
+            "backup import": lambda: self._take_in_with(case),
+        }
+        if case.in_profiles:
+            found["new profile"] = lambda: self.profiles.create("default", ProfilesPost(name="p2", **own))
         if config:
             settings = [Setting(path="instances/c1", key=name, value=value) for name, value in config.items()]
-            yield "together", self.machine.instances.together.commit("default", TogetherPost(set=settings))
+            found["transaction"] = lambda: instances.together.commit("default", TogetherPost(set=settings))
+        return found
+
+    def afterwards(self, case: Case) -> dict[str, Callable[[], Awaitable[object]]]:
+        """Return the ways on which c1 or a profile has it first."""
+
+        async def tighten(*rows: Statement) -> None:
+            await self._commit(*rows, *self._project({}))
+            await self.projects.update("default", ProjectPut(config=case.restrictions), patch=True)
+
+        async def start(*rows: Statement) -> None:
+            await self._commit(*rows, *self._project(case.restrictions))
+            await self.machine.instances.life.change_state(*ONE, InstanceStatePut(action="start"))
+
+        by_profile = (*self._instance(ONE, HARMLESS_CASE), *self._profile("dev", case))
+        return {
+            **({"tightening, with a profile": tighten} if case.in_profiles else {}),
+            "tightening": lambda: tighten(*self._profile("old", HARMLESS_CASE), *self._instance(ONE, case)),
+            "start": start,
+            "start with a profile": lambda: start(*by_profile),
+        }
 
     async def go_back(self) -> None:
         """Have c1 and c3 again, and no c2, whatever a way has made of them."""
@@ -164,14 +200,29 @@ class Tenant:
         moves = self.machine.instances.moves
         await moves.move(await moves.check(*place, post, ""), ignore)
 
-    async def _copy(self, source, project="") -> None:
-        post = InstancesPost(name="c2", source=InstanceSource(type="copy", source=source, project=project))
+    async def _copy(self, source, project="", **fields) -> None:
+        origin = InstanceSource(type="copy", source=source, project=project, instance_only=bool(fields))
         instances = self.machine.instances
-        await instances.copies.copy(instances.creator.check("default", post), ignore)
+        await instances.copies.copy(
+            instances.creator.check("default", InstancesPost(name="c2", source=origin, **fields)), ignore
+        )
+
+    async def _launch(self, of: str) -> None:
+        creator = self.machine.instances.creator
+        post = InstancesPost(name="c2", type=of, source=InstanceSource(type="image", alias="tiny"))
+        await creator.sources.find("default", post, None)
+        await creator.create(creator.check("default", post), ignore)
 
     async def _take_in(self) -> None:
         imports = self.machine.instances.imports
-        await imports.restore("default", "c2", "", await imports.save_upload(chunks(self.archive)), ignore)
+        await imports.restore("default", "c2", "", await imports.save_upload(chunks(self.archive, 1 << 20)), ignore)
+
+    async def _take_in_with(self, case: Case) -> None:
+        """Whoever makes an archive says what he likes in its index. No program is started to find that."""
+        instance = {"architecture": native(), "profiles": ["default"], "config": case.config, "devices": case.devices}
+        index = json.dumps({"type": case.of, "config": {"container": instance}}).encode()
+        with mock.patch.object(Archive, "index", mock.AsyncMock(return_value=index)):
+            await self._take_in()
 
     async def open_another_project(self) -> None:
         """Make `free`, and c3 in it."""
@@ -181,11 +232,25 @@ class Tenant:
         post = InstancesPost(name="c3", source=InstanceSource(type="image", alias="tiny"))
         await creator.create(creator.check("free", post), ignore)
 
+    async def prepare(self) -> None:
+        """Make what the ways and the cases name."""
+        machine = self.machine
+        await self.open_another_project()
+        await self.profiles.create("default", ProfilesPost(name="old"))
+        await machine.execute(
+            "INSERT INTO images_profiles (image_id, profile_id) VALUES (1, (SELECT id FROM profiles WHERE name = 'old'))"
+        )
+        await machine.instances.snapshots.create(*ONE, InstanceSnapshotsPost(name="old"))
+        await machine.volumes.life.create("local", "default", VolumesPost(name="v"))
+        await machine.execute(
+            "INSERT INTO networks (project_id, name, state, type) VALUES (1, 'br0', 1, 0)", topic="networks"
+        )
+
 
 @pytest.fixture
 async def tenant(tmp_path):
     async with machines(tmp_path) as (machine,):
-        machine.host.driver = InstanceDrivers({"container": machine.driver, "virtual-machine": machine.driver})
+        machine.host.driver = InstanceDrivers({"container": machine.driver, VM: machine.driver})
         await machine.add_image()
         found = Tenant(machine)
         await found.profiles.create("default", ProfilesPost(name="dev"))
@@ -195,92 +260,90 @@ async def tenant(tmp_path):
 
 async def test_every_way_leads_there_where_nothing_is_forbidden(tenant):
     """Or the next test would show nothing."""
-    key, config = "restricted.containers.nesting", {"security.nesting": "true"}
-    await tenant.open_another_project()
-    await tenant.had(key, config, {}, "container")
-    async for way, doing in tenant.ways(key, config, {}, "container"):
-        await doing
-        if "profile" not in way:
-            nested = tenant.machine.config("c2") or tenant.machine.config("c1")
-            assert nested.get("security.nesting") == "true", way
+    machine, backups = tenant.machine, tenant.machine.instances.backups
+    case = Case("", {"security.nesting": "true"}, project={"containers.nesting": "allow", "snapshots": "allow"})
+    await tenant.prepare()
+    backup = await backups.stream(*OTHER, backups.check_new(*OTHER, InstanceBackupsPost(compression_algorithm="none")))
+    tenant.archive = b"".join([chunk async for chunk in backup])
+    for way, doing in tenant.ways(case).items():
+        await tenant.had(case)
+        await doing()
+        if way != "new profile":
+            made = machine.instances.life.record("default", "c2" if machine.exists("c2") else "c1")
+            assert made.expanded_config.get("security.nesting") == "true", way
         await tenant.go_back()
+        await machine.instances.life.patch(*ONE, InstancePatch(profiles=["default", "dev"]))
+    await tenant.had(case)
+    for doing in list(tenant.afterwards(case).values())[:-1]:
+        await doing()
+    assert len(machine.driver.running) == 1
 
 
-async def test_no_way_leads_around_a_restriction(tenant):
-    machine, wrong = tenant.machine, []
-    await tenant.open_another_project()
-    features = {name: value for name, value in tenant.projects.get("default").config.items() if "features" in name}
-    for key, (project, config, device) in FORBIDDEN.items():
-        devices, of = {"d": device} if device else {}, "virtual-machine" if "machines" in key else "container"
-        await tenant.projects.update("default", ProjectPut(config=features))
-        await tenant.had(key, config, devices, of)
-        await tenant.projects.update("default", ProjectPut(config={**features, "restricted": "true", **project}))
-        async for way, doing in tenant.ways(key, config, devices, of):
-            try:
-                await doing
-            except ApiError as error:
-                if not REFUSALS.search(str(error)):
-                    wrong.append(f"{key}: {way} is refused for another reason: {error}")
-            else:
-                wrong.append(f"{key}: {way} is a way around it")
-        assert not wrong, "\n".join(wrong)
-        assert not machine.exists("c2"), key
-        assert not config.keys() & machine.config("c1").keys(), key
-    assert machine.driver.running == {}
-
-
-@pytest.mark.parametrize(
-    "key",
-    [
-        "restricted.containers.privilege",
-        "restricted.containers.nesting",
-        "restricted.devices.disk",
-        "restricted.virtual-machines.lowlevel",
-    ],
-)
-async def test_what_is_there_all_the_same_is_not_started(tenant, key):
-    """Rows that no service has looked at."""
-    machine, (project, config, device) = tenant.machine, FORBIDDEN[key]
-    await tenant.restrict(project)
-    for name, value in config.items():
-        await machine.execute("INSERT INTO profiles_config (profile_id, key, value) VALUES (1, ?, ?)", name, value)
-    if device:
-        await machine.execute("INSERT INTO profiles_devices (id, profile_id, name, type) VALUES (77, 1, 'd', 2)")
-        for name, value in device.items():
-            sql = "INSERT INTO profiles_devices_config (profile_device_id, key, value) VALUES (77, ?, ?)"
-            await machine.execute(sql, name, value)
-    if "machines" in key:
-        await machine.execute("UPDATE instances SET type = 1")
-    instance_id = machine.database.scalar("SELECT id FROM instances WHERE name = 'c1'")
-    actor = await machine.server.actors.ref(INSTANCES_PATH).ask(ActorFor(instance_id), deadline_s=60)
-    with pytest.raises(ApiError, match="forbidden"):
-        await actor.ask(Start(), deadline_s=60)
-    assert machine.driver.running == {}
-
-
-@pytest.mark.parametrize(("key", "more"), [("rtprio", "99"), ("nofile", "1024:unlimited"), ("nice", "40")])
-async def test_no_tenant_gets_more_of_the_machine_than_others(tenant, key, more, monkeypatch):
+async def test_no_way_leads_around_a_restriction(tenant, monkeypatch):
     monkeypatch.setattr(resource, "getrlimit", lambda _kind: (10, 20))
-    life, start = tenant.machine.instances.life, InstanceStatePut(action="start")
-    await life.patch("default", "c1", InstancePatch(config={f"limits.kernel.{key}": more}))
+    machine = tenant.machine
+    await tenant.prepare()
+    for case in FORBIDDEN:
+        await tenant.had(case)
+        for way, doing in (tenant.ways(case) | tenant.afterwards(case)).items():
+            try:
+                await doing()
+            except ApiError as error:
+                said = str(error)
+            else:
+                said = "nothing: it is a way around"
+            assert REFUSALS.search(said), f"{case}: {way} says {said}"
+        assert not machine.exists("c2"), case
+    assert machine.driver.running == {}
+
+
+async def test_a_refresh_and_a_rebuild_bring_files_and_no_settings(tenant):
+    """Of an instance, and an image, that have all that is forbidden at once."""
+    machine, instances = tenant.machine, tenant.machine.instances
+    config = {key: value for case in FORBIDDEN for key, value in case.config.items()}
+    await tenant.prepare()
+    await tenant.had(Case("", config, {"type": "disk", "source": "/", "path": "/x"}))
+    for item in config.items():
+        await machine.execute("INSERT INTO images_properties (image_id, type, key, value) VALUES (1, 0, ?, ?)", *item)
+    post = InstancesPost(name="c1", source=InstanceSource(type="copy", source="c3", project="free", refresh=True))
+    await instances.refreshes.from_copy("default", instances.life.record(*ONE), post, ignore)
+    image = await instances.rebuilder.check(*ONE, RebuildPost(source=InstanceSource(type="image", alias="tiny")))
+    await instances.rebuilder.rebuild(ONE, image, ignore)
+    after = instances.life.record(*ONE)
+    assert "image.security.privileged" in after.config
+    assert (after.expanded_config.keys() & config.keys(), list(after.expanded_devices)) == (set(), ["root"])
+
+
+async def test_a_container_that_says_nothing_of_its_ids_is_not_isolated(tenant):
+    await tenant.profiles.update("default", "dev", ProfilePut(config=ISOLATED))
+    await tenant.restrict({"restricted.containers.privilege": "isolated"})
+    for doing in (
+        tenant.machine.create("c2"),
+        tenant.profiles.update("default", "dev", ProfilePut()),
+        tenant.machine.instances.life.patch(*ONE, InstancePatch(profiles=["default"])),
+    ):
+        with pytest.raises(ApiError, match="Non-isolated containers are forbidden"):
+            await doing
+
+
+async def test_no_profile_names_members_where_no_request_may(tenant):
+    await tenant.restrict({})
+    with pytest.raises(ApiError, match="doesn't allow cluster member targeting"):
+        await tenant.profiles.update("default", "dev", ProfilePut(config={"user.actors.ha.targets": "@a,m2"}))
+    await tenant.profiles.update("default", "dev", ProfilePut(config={"user.actors.ha.targets": "@a"}))
+
+
+async def test_a_tenant_gets_as_much_of_the_machine_as_others(tenant, monkeypatch):
+    monkeypatch.setattr(resource, "getrlimit", lambda _kind: (10, 20))
+    life = tenant.machine.instances.life
     await tenant.restrict({})
     forbidden = (
-        f'^Use of low-level config "limits.kernel.{key}" above 20 on container "c1" of project "default" is forbidden$'
+        'Use of low-level config "limits.kernel.nice" above 20 on container "c1" of project "default" is forbidden$'
     )
     with pytest.raises(ApiError, match=forbidden):
-        await life.change_state("default", "c1", start)
-    await life.patch("default", "c1", InstancePatch(config={f"limits.kernel.{key}": "20"}))
-    with pytest.raises(ApiError, match=forbidden):
-        await tenant.machine.instances.together.commit(
-            "default", TogetherPost(set=[Setting(path="instances/c1", key=f"limits.kernel.{key}", value=more)])
-        )
-    await life.change_state("default", "c1", start)
-
-
-async def test_a_project_with_something_forbidden_can_not_become_restricted(tenant):
-    await tenant.profiles.update("default", "dev", ProfilePut(config={"security.nesting": "true"}))
-    with pytest.raises(ApiError, match="Conflict detected"):
-        await tenant.restrict({})
+        await life.patch(*ONE, InstancePatch(config={"limits.kernel.nice": "21"}))
+    await life.patch(*ONE, InstancePatch(config={"limits.kernel.nice": "20"}))
+    await life.change_state(*ONE, InstanceStatePut(action="start"))
 
 
 @pytest.mark.parametrize(

@@ -12,7 +12,7 @@ import asyncio
 import contextlib
 import os
 import uuid
-from collections.abc import AsyncGenerator, AsyncIterator, Collection, Sequence
+from collections.abc import AsyncGenerator, AsyncIterator, Callable, Collection, Sequence
 from pathlib import Path
 
 from incus_actors import lazy
@@ -38,7 +38,9 @@ with lazy.imports():
     from incus_actors.drivers.storage.zfs.generations import ZfsGenerations
 
 _SNAPSHOT = "snapshot-"
+_SENDING = "sending-"  #: a moment that somebody reads
 _CLONED = "readonly"  #: the snapshot of an image that instances are cloned from
+READERS_S = 60.0  #: so long a removal waits for those who read what is to go
 
 
 class ZfsStorage(ZfsPools):
@@ -49,6 +51,7 @@ class ZfsStorage(ZfsPools):
         self._generations = lazy.built(ZfsGenerations, self)
         self.generations: Generations | None = self._generations
         self._read: list[str] = []  #: datasets, once for each reader
+        self._cloned: list[str] = []  #: snapshots, once for each reader who has a clone
         self._renamed: set[str] = set()  #: just now
 
     async def reconcile(self, pool: PoolSpec) -> list[str]:
@@ -116,9 +119,19 @@ class ZfsStorage(ZfsPools):
         """Remove it and its snapshots. Idempotent."""
         if not tools.PART.fullmatch(volume.disk_name):
             return  # it was never made
+        await self._after_readers(volume, lambda name: name.partition("@")[0] == self.dataset(volume))
         if await tools.exists(self.dataset(volume)) and not await self._generations.retire(volume):
             await self.destroy(self.dataset(volume))
         await on_pool(self._remove_mountpoint, self.volume_path(volume))
+
+    async def _after_readers(self, volume: VolumeSpec, goes: Callable[[str], bool]) -> None:
+        """Return when nobody has a clone of a snapshot that `goes`: ZFS would refuse, or unmount it under him. Raises DriverError."""
+        try:
+            async with asyncio.timeout(READERS_S):
+                while any(map(goes, self._cloned)):
+                    await asyncio.sleep(tools.BUSY_S)
+        except TimeoutError:
+            raise DriverError(f"Volume {volume.label} is being copied or backed up", remedy="end that first") from None
 
     async def rename_volume(self, volume: VolumeSpec, new: VolumeSpec) -> None:
         """Rename within the pool, snapshots too. Raises DriverError if the new name is taken."""
@@ -181,7 +194,12 @@ class ZfsStorage(ZfsPools):
 
     async def snapshots(self, volume: VolumeSpec) -> list[str]:
         """Return the names of the snapshots that are there, sorted."""
-        names = await tools.snapshots_of(self.dataset(volume))
+        try:
+            names = await tools.snapshots_of(self.dataset(volume))
+        except CommandError as error:
+            if not tools.is_missing(error):
+                raise
+            names = []  # it has moved away, or was removed: as in other pools
         return sorted(name.removeprefix(_SNAPSHOT) for name in names if name.startswith(_SNAPSHOT))
 
     async def create_snapshot(self, volume: VolumeSpec, snapshot: str) -> None:
@@ -199,6 +217,7 @@ class ZfsStorage(ZfsPools):
         if not tools.PART.fullmatch(snapshot):
             return  # it was never made
         name = f"{self.dataset(volume)}@{_SNAPSHOT}{snapshot}"
+        await self._after_readers(volume, lambda cloned: cloned == name)
         if await tools.exists(name):
             await run("zfs", "destroy", name)
 
@@ -212,6 +231,7 @@ class ZfsStorage(ZfsPools):
 
     async def restore_snapshot(self, volume: VolumeSpec, snapshot: str) -> None:
         """Roll back, at once. Raises DriverError when later snapshots would be lost by that."""
+        await self._after_readers(volume, lambda name: name.startswith(f"{self.dataset(volume)}@{_SENDING}"))
         async with tools.no_snapshots(self.dataset(volume)):
             await self._roll_back(volume, snapshot)
         await self._hold(volume, strict=False)
@@ -250,19 +270,22 @@ class ZfsStorage(ZfsPools):
     # --- streams --------------------------------------------------------------------------------------------
 
     @contextlib.asynccontextmanager
-    async def _frozen(self, volume: VolumeSpec, snapshot: str) -> AsyncIterator[str]:
-        """Yield the full name of a snapshot: the one that is named, or one of this moment."""
+    async def _frozen(self, volume: VolumeSpec, snapshot: str, *, cloned: bool = False) -> AsyncIterator[str]:
+        """Yield the full name of a snapshot: the one that is named, or one of this moment; `cloned`: it will have a clone."""
         dataset = self.dataset(volume)
         if dataset in self._renamed:
             raise DriverError(f"Volume {volume.label} is being renamed")
+        name = f"{dataset}@{_SNAPSHOT}{snapshot}" if snapshot else f"{dataset}@{_SENDING}{uuid.uuid4().hex}"
         async with contextlib.AsyncExitStack() as afterwards:
             self._read.append(dataset)
             afterwards.callback(self._read.remove, dataset)
+            if cloned:
+                self._cloned.append(name)
+                afterwards.callback(self._cloned.remove, name)
             if snapshot:
                 self._check_snapshot(snapshot)
-                yield f"{dataset}@{_SNAPSHOT}{snapshot}"
+                yield name
                 return
-            name = f"{dataset}@sending-{uuid.uuid4().hex}"
             afterwards.push_async_callback(lambda: to_the_end(tools.if_there("zfs", "destroy", name)))
             await to_the_end(tools.snapshot(name))
             yield name
@@ -270,7 +293,7 @@ class ZfsStorage(ZfsPools):
     @contextlib.asynccontextmanager
     async def readable(self, volume: VolumeSpec, snapshot: str) -> AsyncIterator[Path]:
         """Give a clone of a snapshot: the one that is named, or one of this moment."""
-        async with self._frozen(volume, snapshot) as name, self._working(volume.pool) as (work, path):
+        async with self._frozen(volume, snapshot, cloned=True) as name, self._working(volume.pool) as (work, path):
             await to_the_end(self._clone(name, work, path))
             yield path
 
@@ -357,7 +380,8 @@ class ZfsReceiver:
         self._dataset = dataset
         self._path = path
         self._moves = moves
-        self._size_max = 0 if moves else own_size(volume)  #: of all that comes together, 0: any
+        #: Of all that comes together, 0: any. In a move a difference writes before it removes
+        self._size_max = 2 * volume.most_bytes if moves else own_size(volume)
         self._snapshots: list[str] = []  #: that have come in
         self._whole = False
         self._begun = False  #: a stream of ZFS has made the dataset

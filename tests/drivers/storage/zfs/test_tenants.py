@@ -1,0 +1,58 @@
+"""What a tenant found on ZFS: removals beside readers, and moves that bring more than a disk may hold."""
+
+from __future__ import annotations
+
+import asyncio
+import os
+from collections.abc import Iterator
+
+import pytest
+from msgspec.structs import replace
+from zfs_kit import answering
+
+from incus_actors.drivers.base import DriverError
+from incus_actors.drivers.storage.base import TAR
+from incus_actors.drivers.storage.path_storage import tar_of
+from incus_actors.drivers.storage.zfs import driver as zfs_driver
+from incus_actors.tasks import spawn
+
+from .datasets_kit import custom
+
+pytestmark = [pytest.mark.real, pytest.mark.may_skip]
+
+
+@pytest.fixture(scope="module", autouse=True)
+def zfs(tmp_path_factory: pytest.TempPathFactory) -> Iterator[None]:
+    with answering(tmp_path_factory.mktemp("zfs-fuse")):
+        yield
+
+
+async def test_what_takes_a_readers_snapshot_away_waits_for_him(driver, pool, monkeypatch):
+    volume = custom(pool, "v")
+    (await driver.create_volume(volume) / "f").touch()
+    await driver.create_snapshot(volume, "s")
+    for read, work in (
+        ("", lambda: driver.restore_snapshot(volume, "s")),
+        ("s", lambda: driver.delete_snapshot(volume, "s")),
+        ("", lambda: driver.delete_volume(volume)),
+    ):
+        async with driver.readable(volume, read) as path:
+            with monkeypatch.context() as impatient, pytest.raises(DriverError, match="is being copied or backed up"):  # noqa: PT012
+                impatient.setattr(zfs_driver, "READERS_S", 0)
+                await work()
+            waiting = spawn(work(), name="beside a reader")
+            await asyncio.sleep(0)
+            assert (path / "f").exists()
+        await waiting
+    assert not driver.has_volume(volume)
+    assert await driver.snapshots(volume) == []
+
+
+async def test_a_move_is_ended_at_twice_of_what_the_volume_may_hold(driver, pool, tmp_path):
+    tree = tmp_path / "tree"
+    tree.mkdir()
+    (tree / "f").write_bytes(os.urandom(8 << 20))
+    volume = replace(custom(pool, "v"), most_bytes=1 << 20)
+    async with driver.receiver(volume, TAR, moves=True) as receiver:
+        with pytest.raises(DriverError, match="quota exceeded"):
+            await receiver.receive("", tar_of(tree))

@@ -86,23 +86,23 @@ def check(host: Host, project: str, name: str, device: Mapping[str, str], *, of:
         return
     try:
         if is_volume(device):
-            row = _row(host, project, device)
-            kind = "ISO" if row.content == "iso" else row.content
-            if of == "virtual-machine":
-                if (kind == "filesystem") != bool(device.get("path")):
-                    needs = "require a path to be defined" if kind == "filesystem" else "cannot have a path defined"
-                    raise BadRequestError(f"Custom {kind} volumes {needs}")
-                return
-            if kind != "filesystem":
-                raise BadRequestError(f"Custom {kind} volumes cannot be used on containers")
-            if not device.get("path"):
-                raise BadRequestError("Custom filesystem volumes require a path to be defined")
+            _check_content(_row(host, project, device), device, of)
             _inside(Path("/"), device["source"])
             return
         if _is_needed(device):
             _confined(host, project, device)
     except BadRequestError as error:
         raise BadRequestError(f'Failed add validation for device "{name}": {error}') from None
+
+
+def _check_content(row: VolumeRow, device: Mapping[str, str], of: str) -> None:
+    """Raise BadRequestError unless an instance of the type `of` can have a volume of this content in that way."""
+    kind = "ISO" if row.content == "iso" else row.content
+    if of == "container" and kind != "filesystem":
+        raise BadRequestError(f"Custom {kind} volumes cannot be used on containers")
+    if (kind == "filesystem") != bool(device.get("path")):
+        needs = "require a path to be defined" if kind == "filesystem" else "cannot have a path defined"
+        raise BadRequestError(f"Custom {kind} volumes {needs}")
 
 
 def _is_needed(device: Mapping[str, str]) -> bool:
@@ -153,7 +153,9 @@ def resolved(host: Host, project: str, devices: Devices, *, of: str = "container
         if device.get("type") != "disk" or is_root_disk(device) or is_drive:
             continue
         try:
-            found[name] = (_resolved if is_volume(device) else _confined)(host, project, device)
+            found[name] = (
+                _resolved(host, project, device, of) if is_volume(device) else _confined(host, project, device)
+            )
         except BadRequestError as error:
             raise BadRequestError(f'Failed to start device "{name}": {error}') from None
     return found
@@ -183,8 +185,9 @@ async def _is_there(disk: Mapping[str, str]) -> bool:
         return False  # also for a link that leads out: nobody is told what is behind it
 
 
-def _resolved(host: Host, project: str, device: Mapping[str, str]) -> dict[str, str]:
+def _resolved(host: Host, project: str, device: Mapping[str, str], of: str) -> dict[str, str]:
     row = _row(host, project, device)
+    _check_content(row, device, of)  # a profile's change is saved though its instances refuse it
     volume = spec_of(host, row)
     driver = host.storage.get(row.driver)
     if driver is None:

@@ -18,6 +18,8 @@ EVERY_S: Final = 10.0
 BYTES_MAX: Final = 4 << 20
 BYTES_KEPT: Final = 1 << 20
 CONSOLE: Final = "console.log"
+#: `incus info --show-log` fails without it. It stays empty: why QEMU doesn't start is in the answer to the start.
+OF_QEMU: Final = "qemu.log"
 
 
 class LogKeeper:
@@ -36,8 +38,8 @@ class LogKeeper:
         path = spec.log_dir / CONSOLE
         with contextlib.suppress(FileNotFoundError):
             path.replace(path.with_suffix(".log.old"))
-        descriptor = os.open(path, os.O_CREAT | os.O_WRONLY | os.O_CLOEXEC, 0o600)
-        os.close(descriptor)
+        for file in (path, spec.log_dir / OF_QEMU):
+            file.touch(mode=0o600)
 
     def follow(self, spec: InstanceSpec) -> None:
         """Keep the log of a running machine short from now on."""

@@ -317,11 +317,19 @@ class DirGenerations:
                 await on_pool(begun.unlink)
             else:
                 await trees.remove_tree(entry)
+        for link in await on_pool(self._links_to, volume):
+            await on_pool(link.unlink, missing_ok=True)
+
+    def _links_to(self, volume: VolumeSpec) -> list[Path]:
+        path, found = self._storage.volume_path(volume), []
+        for link in self._place(volume.pool).glob(f"*{OF}"):
+            with contextlib.suppress(FileNotFoundError):  # of another volume that goes just now
+                found += [link] if link.readlink() == path else []
+        return found
 
     def _lists_of(self, volume: VolumeSpec) -> list[Path]:
         """Return the generations here that are lists of what is, or was, in a volume."""
-        place, path = self._place(volume.pool), str(self._storage.volume_path(volume))
-        keys = {link.name.removesuffix(OF) for link in place.glob(f"*{OF}") if str(link.readlink()) == path}
+        place, keys = self._place(volume.pool), {link.name.removesuffix(OF) for link in self._links_to(volume)}
         return [e for key in keys for e in sorted(place.glob(f"{key}@*")) if not (e / TREE).exists()]
 
     async def _has_changed(self, pool: PoolSpec, tree: Path, known: Path | None, listed: Path | None = None) -> bool:

@@ -6,13 +6,15 @@ state; cluster_routes.py calls it. Must never contact an offline member on a rea
 
 from __future__ import annotations
 
-import os
+import contextlib
 from collections.abc import Callable, Mapping
 
 from incus_actors.actors.cluster.heartbeat import HeartbeatTable
 from incus_actors.actors.cluster.host_facts import read_host_facts
 from incus_actors.actors.cluster.leader_messages import Nudge
+from incus_actors.actors.host import STORAGE_PATH, pool_spec
 from incus_actors.actors.runtime.system import ActorSystem
+from incus_actors.actors.storage.messages import PoolUsage
 from incus_actors.clock import raw_ms
 from incus_actors.consensus.api import Consensus
 from incus_actors.consensus.commit import Expect, commit, until_unchanged
@@ -27,7 +29,7 @@ from incus_actors.domain.members import (
     without_quorum,
 )
 from incus_actors.domain.placement import Candidate
-from incus_actors.drivers.storage.pool_threads import on_pool
+from incus_actors.drivers.storage.specs import Usage
 from incus_actors.errors import (
     ApiError,
     BadRequestError,
@@ -51,6 +53,7 @@ from incus_actors.model.transaction import Guard, Outcome, Transaction
 from incus_actors.services.cluster.clustering import check_member_name
 from incus_actors.services.urls import url_of
 from incus_actors.state.queries import cluster as queries
+from incus_actors.state.queries import instances as instance_queries
 from incus_actors.state.queries import leases, plans
 from incus_actors.state.reader import Reader
 from incus_actors.state.transactions import members as member_transactions
@@ -61,6 +64,7 @@ INTERRUPTED = {
     MemberState.EVACUATING: "Some of its instances could not leave: evacuate it again, or restore it",
     MemberState.RESTORING: "Some of its instances are not back: restore it again",
 }
+USAGE_S = 5.0  #: a pool that says nothing for so long is left out
 DISK_FULL = "The disk of its database is full: nothing can be written there"
 
 
@@ -249,7 +253,6 @@ class MembersService:
     async def state(self) -> ClusterMemberState:
         """Return this member's own system information and pools."""
         host = read_host_facts()
-        sources = queries.pool_sources(self._database, self._identity.member_id)
         return ClusterMemberState(
             sysinfo=SystemInfo(
                 uptime=host.uptime_s,
@@ -262,8 +265,22 @@ class MembersService:
                 free_swap=host.free_swap,
                 processes=host.processes,
             ),
-            storage_pools=await on_pool(_pool_usage, sources),
+            storage_pools=await self._pool_usage(),
         )
+
+    async def _pool_usage(self) -> dict[str, dict[str, dict[str, int]]]:
+        """Their drivers know: a pool's `source` may be a file, a device or a dataset."""
+        found = {}
+        pools = instance_queries.pools(self._database, self._identity.member_id)
+        for pool in (pool for pool in pools if pool.usable):
+            # One that is not there on this machine is left out: a warning of the storage service's says so
+            with contextlib.suppress(ApiError):
+                its: Usage = await self._actors.ref(STORAGE_PATH).ask(PoolUsage(pool_spec(pool)), deadline_s=USAGE_S)
+                found[pool.name] = {
+                    "space": {"used": its.used_bytes, "total": its.total_bytes},
+                    "inodes": {"used": its.used_inodes, "total": its.total_inodes},
+                }
+        return found
 
     # -- shared ---------------------------------------------------------------------------------------------------
 
@@ -338,17 +355,3 @@ def find_member(facts: list[MemberFacts], name: str) -> MemberFacts:
     if found is None:
         raise NotFoundError("Cluster member not found")
     return found
-
-
-def _pool_usage(sources: Mapping[str, str]) -> dict[str, dict[str, dict[str, int]]]:
-    usage = {}
-    for pool, source in sources.items():
-        try:
-            stat = os.statvfs(source)
-        except OSError:
-            continue  # not there on this machine: a warning of the storage service's says so
-        usage[pool] = {
-            "space": {"used": (stat.f_blocks - stat.f_bfree) * stat.f_frsize, "total": stat.f_blocks * stat.f_frsize},
-            "inodes": {"used": stat.f_files - stat.f_ffree, "total": stat.f_files},
-        }
-    return usage

@@ -6,6 +6,7 @@ snapshots; the mark goes. Called by requests.py. A move removes the original onl
 
 from __future__ import annotations
 
+import asyncio
 import contextlib
 from collections.abc import AsyncIterator, Sequence
 
@@ -14,10 +15,12 @@ from msgspec.structs import replace
 
 from incus_actors.actors.storage.messages import CopyVolume, ReceiveVolume
 from incus_actors.actors.storage.plans import renaming
+from incus_actors.drivers.storage import backup_files
 from incus_actors.drivers.storage.volume_frames import Unpacking
 from incus_actors.errors import BadRequestError, MemberError, NotFoundError
 from incus_actors.model import config_keys
 from incus_actors.model.caller import Caller, check_may_use
+from incus_actors.model.transaction import joined
 from incus_actors.model.volumes import VolumePost, VolumeSource, VolumesPost
 from incus_actors.services.progress import Report, counter
 from incus_actors.services.storage.refresh import VolumeRefreshService, without_older
@@ -194,7 +197,7 @@ class VolumeCopyService:
     async def move(
         self, address: VolumeAddress, post: VolumePost, report: Report, caller: Caller | None = None
     ) -> None:
-        """Copy to another pool or project of this member, let the disks follow, and remove the original."""
+        """Copy to another pool or project of this member, let the disks and the backups follow, and remove the original."""
         tools = self._tools
         row = self._volumes.check_move(address, post, caller)
         target = VolumesPost(
@@ -216,14 +219,28 @@ class VolumeCopyService:
         tools.host.leaving_volumes.add(row.id)  # what an instance wrote from now on would be left behind
         try:
             await self.copy(pool, project, target, report, caller, instead_of=row.id)
-            if problem := self._overtaken(row, snapshots):
-                await self._volumes.delete(replace(here, pool=pool, project=project, name=post.name), caller)
-                raise MemberError(problem)
-            await tools.commit(transactions.repoint(renaming(tools.host, row, post.name), pool))
+            new = replace(here, pool=pool, project=project, name=post.name)
+            new_id = tools.find(new, here=True).id
+            if problem := await self._share_backups(row, new_id) or self._overtaken(row, snapshots):
+                await self._volumes.delete(new, caller)
+                raise BadRequestError(problem)
+            backups = transactions.pass_backups(row.id, new_id)
+            await tools.commit(joined(transactions.repoint(renaming(tools.host, row, post.name), pool), backups))
             with contextlib.suppress(NotFoundError):
                 await self._volumes.delete(here, caller, moved=True)
         finally:
             tools.host.leaving_volumes.discard(row.id)
+
+    async def _share_backups(self, row: VolumeRow, new_id: int) -> str:
+        """Give the copy the files of a volume's backups, too; return why it hasn't all, "" if it has."""
+        host = self._tools.host
+        try:
+            await asyncio.to_thread(backup_files.share, host.directory, row.id, new_id)
+        except OSError as error:
+            return f"Failed to take its backups along: {error.strerror}"
+        kept = backup_files.kept_at(host.directory, new_id)
+        whole = all((kept / one.name).is_file() for one in queries.backups(host.database(), row.id))
+        return "" if whole else "A backup of the volume is being made"
 
     def _overtaken(self, row: VolumeRow, snapshots: Sequence[SnapshotRow]) -> str:
         """Return why the copy can't take the place of a volume, "" if it can: what was under way when its move began has gone on."""

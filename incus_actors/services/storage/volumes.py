@@ -325,6 +325,8 @@ class VolumeService:
             raise MemberError("Volume is still in use by running instances")
         if tools.project_id(project) != row.project_id and queries.uses(tools.host.database(), pool=row.pool).of(row):
             raise BadRequestError(IN_USE, remedy="disks don't follow it to another project: detach it first")
+        if tools.project_id(project) != row.project_id and queries.backups(tools.host.database(), row.id):
+            project_guard.check_may(tools.host.database(), project, "backup")  # they go with it
         return row
 
     # --- deleting -------------------------------------------------------------------------------------------

@@ -236,18 +236,6 @@ def pool_names(db: Reader) -> list[str]:
     return [row[0] for row in db.query("SELECT name FROM storage_pools WHERE state = 1 ORDER BY name")]
 
 
-def pool_sources(db: Reader, member_id_: int) -> dict[str, str]:
-    """Return pool → source of one member."""
-    return {
-        row[0]: row[1]
-        for row in db.query(
-            "SELECT p.name, c.value FROM storage_pools p JOIN storage_pools_config c ON c.storage_pool_id = p.id"
-            " WHERE c.node_id = ? AND c.key = 'source' ORDER BY p.name",
-            (member_id_,),
-        )
-    }
-
-
 def member_config_keys(db: Reader, member_id_: int) -> list[tuple[str, str, str]]:
     """Return (entity, name, key) of every member-specific value that this member's pools and networks have."""
     found: list[tuple[str, str, str]] = []

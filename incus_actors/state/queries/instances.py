@@ -318,9 +318,9 @@ def _config(db: Reader, sql: str, params: tuple[Value, ...]) -> dict[int, Config
 
 
 def volatile_addresses(db: Reader, wanted: Collection[str]) -> frozenset[str]:
-    """Return those of these MAC addresses that nics of instances have been given."""
+    """Return those of these MAC addresses and UUIDs that instances have been given."""
     rows = db.query(
-        "SELECT DISTINCT value FROM instances_config WHERE key GLOB 'volatile.*.hwaddr'"
+        "SELECT DISTINCT value FROM instances_config WHERE (key GLOB 'volatile.*.hwaddr' OR key = 'volatile.uuid')"
         f" AND value IN ({', '.join('?' * len(wanted))}) ORDER BY value",
         tuple(sorted(wanted)),
     )

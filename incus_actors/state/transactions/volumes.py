@@ -298,6 +298,12 @@ def forget_backup(backup_id: int) -> Transaction:
     return Transaction((Statement("DELETE FROM storage_volumes_backups WHERE id = ?", (backup_id,)),), topics=TOPICS)
 
 
+def pass_backups(volume_id: int, new_id: int) -> Transaction:
+    """The backups of a volume become those of the one that takes its place."""
+    sql = "UPDATE storage_volumes_backups SET storage_volume_id = ? WHERE storage_volume_id = ?"
+    return Transaction((Statement(sql, (new_id, volume_id)),), topics=TOPICS)
+
+
 def rename_backup(volume_id: int, name: str, new: str) -> Transaction:
     """Conflict "gone"; a taken name is a UNIQUE error."""
     there = "SELECT COUNT(*) FROM storage_volumes_backups WHERE storage_volume_id = ? AND name = ?"

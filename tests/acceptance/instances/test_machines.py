@@ -99,7 +99,9 @@ def check_what_it_shows(incus, member) -> None:
     labels = 'name="v1",project="default",type="virtual-machine"'
     of_its_agent = f'incus_filesystem_size_bytes{{device="/dev/sda",fstype="ext4",mountpoint="/",{labels}}} 3'
     wait_for(lambda: of_its_agent.encode() in raw(member, "/1.0/metrics"), "its metrics", timeout_s=BOOT_S)
-    info = wait_for(lambda: "Hostname: v1" in (text := incus("info", "v1")) and text, "its system", timeout_s=BOOT_S)
+    info = wait_for(
+        lambda: "Hostname: v1" in (text := incus("info", "v1", "--show-log")) and text, "its system", timeout_s=BOOT_S
+    )
     assert "Disk usage:\n    root: " in info
 
 

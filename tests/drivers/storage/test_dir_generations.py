@@ -262,6 +262,7 @@ async def test_what_a_volume_writes_is_in_no_older_copy(sides: tuple[Side, Side]
         assert await other.generations.tidy(POOL) == [], "nor does it change them by going"
         await other.storage.delete_volume(C1)
         assert await other.generations.there(POOL) == ["1-a@0.2-x"]
+        assert await other.generations.tidy(POOL) == [], "no link to the volume stays"
     await other.generations.promote(POOL, "1-a@0.2-x", C1, {})
     (other.root / "same").write_text("3")
     await other.capture("1-a@1.1-x")

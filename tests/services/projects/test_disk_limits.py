@@ -7,7 +7,7 @@ import asyncio
 import os
 
 import pytest
-from instance_kit import ignore, machines, served
+from instance_kit import chunks, ignore, machines, served
 
 from incus_actors.domain.instance_config import DISK_SIZE
 from incus_actors.errors import BadRequestError, ForbiddenError, MemberError, NotFoundError
@@ -19,8 +19,9 @@ from incus_actors.model.instances import (
     InstanceSnapshotsPost,
     InstanceSource,
     InstancesPost,
+    InstanceStatePut,
 )
-from incus_actors.model.volumes import SnapshotsPost, VolumePost, VolumePut, VolumesPost
+from incus_actors.model.volumes import BackupsPost, SnapshotsPost, VolumePost, VolumePut, VolumesPost
 from incus_actors.rest.listing import shared_with
 from incus_actors.services.storage.volume_tools import VolumeAddress
 from incus_actors.state.queries import instances as queries
@@ -180,7 +181,7 @@ async def test_what_is_done_to_a_moving_volume_is_refused_or_ends_the_move(machi
         await machine.execute("UPDATE storage_volumes SET description = 'new' WHERE name = 'v'")  # it was under way
 
     monkeypatch.setattr(copies, "copy", copy_and_meddle)
-    with pytest.raises(MemberError, match="has changed while"):
+    with pytest.raises(BadRequestError, match="has changed while"):
         await copies.move(at("v"), VolumePost(name="w"), ignore)
     assert [(one.name, one.description) for one in await life.all_of("local", "default")] == [("v", "new")]
 
@@ -199,3 +200,47 @@ async def test_what_has_braces_in_its_name_can_be_removed(machine):
     async with served(machine) as api:
         assert (await api("POST", "/1.0/instances/c1/snapshots", {"name": "{s}"}))[0] == 200
         assert (await api("DELETE", "/1.0/instances/c1/snapshots/%7Bs%7D"))[0] == 200
+
+
+async def test_the_backups_of_a_volume_go_with_it_where_they_may_be(machine):
+    volumes = machine.volumes
+    await machine.add_pool("other")
+    await limit(machine, restricted__backups="allow")
+    await limit(machine, 7, features__storage__volumes="true", restricted="true")
+    await volumes.life.create("local", "default", VolumesPost(name="v", config={"size": "1MiB"}))
+    await volumes.backups.create(at("v"), BackupsPost(name="b", compression_algorithm="none"))
+    archive = volumes.backups.file(at("v"), "b").read_bytes()
+    with pytest.raises(ForbiddenError, match="backup creation"):
+        await volumes.copies.move(at("v"), VolumePost(name="v", project="p"), ignore)
+    await volumes.copies.move(at("v"), VolumePost(name="v", pool="other"), ignore)
+    assert volumes.backups.file(VolumeAddress("other", "default", "custom", "v"), "b").read_bytes() == archive
+    assert len(list(machine.server.directory.glob("backups/custom/*/*"))) == 1
+
+
+async def test_a_container_is_given_no_disk_of_machines(machine):
+    """A profile's change is saved though its instances refuse it: the file of that disk was mounted at the next start."""
+    await machine.volumes.life.create(
+        "local", "default", VolumesPost(name="v", content_type="block", config={"size": "1MiB"})
+    )
+    await machine.create("c1", source=NOTHING, devices=root("1MiB"))
+    await machine.execute("INSERT INTO profiles_devices (id, profile_id, name, type) VALUES (77, 1, 'd', 2)")
+    for item in {"pool": "local", "source": "v", "path": "/v"}.items():
+        await machine.execute(
+            "INSERT INTO profiles_devices_config (profile_device_id, key, value) VALUES (77, ?, ?)", *item
+        )
+    with pytest.raises(BadRequestError, match="block volumes cannot be used on containers"):
+        await machine.instances.life.change_state("default", "c1", InstanceStatePut(action="start"))
+
+
+async def test_a_backup_brings_no_uuid_that_an_instance_has(machine):
+    """Of two machines with one only the first starts, and the other is told its name and project."""
+    backups, imports = machine.instances.backups, machine.instances.imports
+    await limit(machine, restricted__backups="allow")
+    await machine.create("c1", source=NOTHING, devices=root("1MiB"))
+    post = backups.check_new("default", "c1", InstanceBackupsPost(compression_algorithm="none"))
+    archive = b"".join([chunk async for chunk in await backups.stream("default", "c1", post)])
+    first = machine.config("c1")["volatile.uuid"]
+    await imports.restore("default", "c2", "", await imports.save_upload(chunks(archive)), ignore)
+    await machine.instances.life.delete("default", "c1")
+    await imports.restore("default", "c3", "", await imports.save_upload(chunks(archive)), ignore)
+    assert [machine.config(name)["volatile.uuid"] == first for name in ("c2", "c3")] == [False, True]

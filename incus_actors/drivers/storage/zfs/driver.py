@@ -51,7 +51,7 @@ class ZfsStorage(ZfsPools):
         self._generations = lazy.built(ZfsGenerations, self)
         self.generations: Generations | None = self._generations
         self._read: list[str] = []  #: datasets, once for each reader
-        self._cloned: list[str] = []  #: snapshots, once for each reader who has a clone
+        self._cloned: dict[asyncio.Event, str] = {}  #: the end of a reader → the snapshot of which he has a clone
         self._renamed: set[str] = set()  #: just now
 
     async def reconcile(self, pool: PoolSpec) -> list[str]:
@@ -128,8 +128,8 @@ class ZfsStorage(ZfsPools):
         """Return when nobody has a clone of a snapshot that `goes`: ZFS would refuse, or unmount it under him. Raises DriverError."""
         try:
             async with asyncio.timeout(READERS_S):
-                while any(map(goes, self._cloned)):
-                    await asyncio.sleep(tools.BUSY_S)
+                while over := next((event for event, name in self._cloned.items() if goes(name)), None):
+                    await over.wait()
         except TimeoutError:
             raise DriverError(f"Volume {volume.label} is being copied or backed up", remedy="end that first") from None
 
@@ -280,8 +280,9 @@ class ZfsStorage(ZfsPools):
             self._read.append(dataset)
             afterwards.callback(self._read.remove, dataset)
             if cloned:
-                self._cloned.append(name)
-                afterwards.callback(self._cloned.remove, name)
+                self._cloned[over := asyncio.Event()] = name
+                afterwards.callback(over.set)
+                afterwards.callback(self._cloned.pop, over)
             if snapshot:
                 self._check_snapshot(snapshot)
                 yield name

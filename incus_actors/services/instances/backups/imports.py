@@ -269,14 +269,16 @@ class InstanceImportService:
 
 
 def kept_volatile(host: Host, config: Mapping[str, str], checked: CheckedRequest) -> dict[str, str]:
-    """Return the volatile keys that come along; a MAC address only for a device that the new instance has, and if no instance of the
-    cluster has it."""
+    """Return the volatile keys that come along; a MAC address only for a device that the new instance has. That, and the UUID, only if no
+    instance of the cluster has it: of two machines with one UUID only the first would start."""
     kept = {key: config[key] for key in _KEPT if config.get(key)}
     keys = [f"volatile.{device}.hwaddr" for device in rules.expand_devices(checked.profiles, checked.post.devices)]
     macs = {key: config[key] for key in keys if config.get(key)}
-    if macs:
-        taken = queries.volatile_addresses(host.database(), frozenset(macs.values()))
-        kept |= {key: value for key, value in macs.items() if value not in taken}
+    own = kept.get("volatile.uuid", "").lower()
+    taken = queries.volatile_addresses(host.database(), {own, *macs.values()})
+    kept |= {key: value for key, value in macs.items() if value not in taken}
+    if own in taken:
+        kept = {key: value for key, value in kept.items() if not key.startswith("volatile.uuid")}
     if config.get("volatile.apply_template") in _TRIGGERS:
         kept["volatile.apply_template"] = config["volatile.apply_template"]
     check_config(kept)

@@ -14,6 +14,7 @@ from weakref import WeakValueDictionary
 
 from incus_actors.drivers.base import (
     ConsoleSession,
+    DriverError,
     DriverInfo,
     ExecRequest,
     ExecSession,
@@ -102,7 +103,10 @@ class InstanceDrivers:
 
     async def start(self, spec: InstanceSpec) -> RunState:
         """Start, return once it runs."""
-        return await self.of(spec.type).start(spec)
+        try:
+            return await self.of(spec.type).start(spec)
+        except OSError as error:  # as of a full disk: without an answer the plan that starts it would never end
+            raise DriverError(f'Failed to start instance "{spec.name}": {error.strerror or error}') from error
 
     async def stop(
         self, spec: InstanceSpec, *, timeout_s: float = -1, force: bool = False, hurry: bool = False

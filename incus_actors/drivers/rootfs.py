@@ -19,6 +19,7 @@ from incus_actors.drivers.storage import mounts
 from incus_actors.drivers.storage.pool_threads import on_pool
 
 MARKER = "idmap"  #: the file in a volume that says which ids its files have on disk
+_BEGUN = f"{MARKER}.new"  #: and which they are being given
 IDS = 1_000_000_000  #: that an instance can have
 _SHIFT_TIMEOUT_S = 3600.0
 _ZFS = ("zfs", "fuse.zfs")  #: each volume is a mount of its own, and all are alike
@@ -49,47 +50,54 @@ class RootfsOwners:
         return _read_marker(volume / MARKER)
 
     async def ensure(self, volume: Path, base: tuple[int, int]) -> None:
-        """Make the files' owners on disk start at `base`. An interrupted run is simply repeated."""
+        """Make the files' owners on disk start at `base`. An interrupted run is finished first."""
         async with self._changing.setdefault(volume, asyncio.Lock()):  # a start and `incus file` may both ask
             await self._ensure(volume, base)
 
     async def _ensure(self, volume: Path, base: tuple[int, int]) -> None:
-        marker = volume / MARKER
-        current = await on_pool(_read_marker, marker)
-        if current == base:
-            if base != (0, 0):  # a volume out of an archive may be closed to all but root of the host
-                await on_pool(_open_to, volume, base)
-            return
-        await run_helper(
-            "rootfs_helper",
-            ["shift"],
-            [
-                ("path", str(volume / "rootfs")),
-                ("from_uid", str(current[0])),
-                ("from_gid", str(current[1])),
-                ("to_uid", str(base[0])),
-                ("to_gid", str(base[1])),
-                ("size", str(IDS)),
-            ],
-            timeout_s=_SHIFT_TIMEOUT_S,
-        )
-        await on_pool(_open_to, volume, base)
-        await on_pool(_write_marker, volume, base)
+        if (begun := await on_pool(_begun, volume)) is not None:  # some files have those ids already
+            await _shift(volume, begun)
+        changes = await on_pool(_read_marker, volume / MARKER) != base
+        if changes:
+            await on_pool(_begin, volume, base)
+            await _shift(volume, base)
+        if (
+            changes or begun is not None or base != (0, 0)
+        ):  # one out of an archive may be closed to all but root of the host
+            await on_pool(_open_to, volume, base)
 
 
-def _write_marker(volume: Path, base: tuple[int, int]) -> None:
-    temporary = volume / f"{MARKER}.new"
-    temporary.unlink(missing_ok=True)
+async def _shift(volume: Path, base: tuple[int, int]) -> None:
+    """Change the owners, and make the note of that change the marker."""
+    uid, gid = await on_pool(_read_marker, volume / MARKER)
+    ids = {"from_uid": uid, "from_gid": gid, "to_uid": base[0], "to_gid": base[1], "size": IDS}
+    fields = [("path", str(volume / "rootfs")), *((name, str(value)) for name, value in ids.items())]
+    await run_helper("rootfs_helper", ["shift"], fields, timeout_s=_SHIFT_TIMEOUT_S)
+    await on_pool((volume / _BEGUN).replace, volume / MARKER)
+
+
+def _begun(volume: Path) -> tuple[int, int] | None:
+    """Return the base to which a change was begun and not ended, as by a full disk."""
+    try:
+        return _read_marker(volume / _BEGUN) if os.path.lexists(volume / _BEGUN) else None
+    except DriverError:
+        return None  # not even the note was finished
+
+
+def _begin(volume: Path, base: tuple[int, int]) -> None:
+    (volume / _BEGUN).unlink(missing_ok=True)
     flags = os.O_WRONLY | os.O_CREAT | os.O_EXCL | os.O_NOFOLLOW | os.O_CLOEXEC
-    with os.fdopen(os.open(temporary, flags, 0o644), "w") as file:
+    with os.fdopen(os.open(volume / _BEGUN, flags, 0o644), "w") as file:
         file.write(f"{base[0]} {base[1]}\n")
-    temporary.replace(volume / MARKER)
 
 
 def _open_to(volume: Path, base: tuple[int, int]) -> None:
-    """Root of the instance must pass here itself where the mount does not map it; nobody else may."""
-    volume.chmod(0o700 if base == (0, 0) else 0o100)
-    os.chown(volume, base[0], 0)
+    """Root of the instance must pass here itself where the mount does not map it; nobody else may. What is so already is left
+    alone: on ZFS a full volume refuses even that."""
+    mode, found = 0o700 if base == (0, 0) else 0o100, volume.stat()
+    if (stat.S_IMODE(found.st_mode), found.st_uid, found.st_gid) != (mode, base[0], 0):
+        volume.chmod(mode)
+        os.chown(volume, base[0], 0)
 
 
 def _read_marker(marker: Path) -> tuple[int, int]:

@@ -22,7 +22,7 @@ from aiohttp import hdrs, web
 from multidict import CIMultiDict
 from yarl import URL
 
-from incus_actors.errors import MemberError, MemberUnreachableError
+from incus_actors.errors import ConflictError, MemberError, MemberUnreachableError
 from incus_actors.gateway.access import (
     DETOUR,
     FORWARDED_ADDRESS,
@@ -43,6 +43,7 @@ _log = logging.getLogger(__name__)
 CONNECT_TIMEOUT_S = 3.0
 KEEPALIVE_S = 30.0  #: below the keep-alive time of our listeners: a request never meets a closing connection
 NOT_READY = "Server isn't ready yet"  #: docs/rest-api.md 18: forwarding to a dead member
+MOVED = "It has just moved to another cluster member: try again"
 Body = bytes | AsyncIterator[bytes]
 _CHUNK_BYTES = 64 << 10
 _SMALL_BODY_BYTES = 256 << 10
@@ -185,10 +186,10 @@ class Forwarder:
         `upgrades` to the same member will follow.
 
         Raises MemberError (500 "Server isn't ready yet") when the member can't be reached; at once and with the
-        reason when it is offline.
+        reason when it is offline. ConflictError for a request that was passed on to this one.
         """
         if caller_of(request).forwarded:
-            raise MemberError("Request was forwarded more than once", remedy="the instance moved meanwhile: try again")
+            raise ConflictError(MOVED)
         if self.detours is not None and not caller_of(request).detoured:
             through = self.detours.around(member_id)
             if through:

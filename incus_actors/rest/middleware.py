@@ -18,9 +18,18 @@ from msgspec import Struct
 
 from incus_actors.clock import raw_ms
 from incus_actors.consensus.resolution import no_leader
-from incus_actors.errors import ApiError, BadRequestError, ForbiddenError, UnavailableError
+from incus_actors.errors import (
+    ApiError,
+    BadRequestError,
+    ConflictError,
+    ForbiddenError,
+    MemberError,
+    OutcomeUnknownError,
+    UnavailableError,
+)
 from incus_actors.gateway.access import CALLER, caller_of
 from incus_actors.gateway.channels import CLAIM, UNASKED, Claim
+from incus_actors.gateway.forwarding import MOVED
 from incus_actors.gateway.upgrades import STARTED
 from incus_actors.model.caller import Caller
 from incus_actors.model.config_values import is_true
@@ -291,7 +300,7 @@ def endpoint(spec: RouteSpec, freshness: Freshness, answers: Answers) -> Handler
             if spec.project_scoped and spec.grows:
                 check_database_room(gateway.database, project_of(request), changes=request.method != hdrs.METH_POST)
         await take_turn(request)
-        response = await spec.handler(request)
+        response = await _answer(request, spec, gateway, requestor)
         if headers and not response.prepared:
             response.headers.update(headers)
         if requestor.limited:
@@ -299,6 +308,17 @@ def endpoint(spec: RouteSpec, freshness: Freshness, answers: Answers) -> Handler
         return response
 
     return handle
+
+
+async def _answer(request: web.Request, spec: RouteSpec, gateway: Gateway, requestor: Caller) -> web.StreamResponse:
+    """Return what the route answers. What fails because its instance has just gone, or moved, is no failure of the server's."""
+    try:
+        return await spec.handler(request)
+    except MemberError as failure:
+        is_known = spec.forward == "instance" and not isinstance(failure, OutcomeUnknownError)
+        if is_known and await _elsewhere(request, spec, gateway, requestor) is not None:
+            raise ConflictError(MOVED) from failure
+        raise
 
 
 async def _ask_hooks(request: web.Request, gateway: Gateway, requestor: Caller) -> None:

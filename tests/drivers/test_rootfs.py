@@ -11,6 +11,7 @@ from typing import Any
 import pytest
 
 from incus_actors.drivers.base import DriverError
+from incus_actors.drivers.child import run_helper
 from incus_actors.drivers.helpers import rootfs_helper
 from incus_actors.drivers.rootfs import RootfsOwners
 
@@ -174,3 +175,21 @@ async def test_two_who_ask_at_once_change_the_owners_once(tmp_path, monkeypatch)
     owners = RootfsOwners()
     await asyncio.gather(*(owners.ensure(tmp_path, (1000, 1000)) for _ in range(2)))
     assert (len(shifts), owners.on_disk(tmp_path)) == (1, (1000, 1000))
+
+
+async def test_a_change_that_broke_off_is_finished_before_another(tmp_path, monkeypatch):
+    """A full disk ended it, the instance was given its old ids again, and half of its files kept the others."""
+    owners, real = RootfsOwners(), run_helper
+    (tmp_path / "rootfs").mkdir()
+    await owners.ensure(tmp_path, (5000, 5000))
+
+    async def breaks_off(*given, **named):
+        await real(*given, **named)
+        raise DriverError("Disk quota exceeded")
+
+    with monkeypatch.context() as full:
+        full.setattr("incus_actors.drivers.rootfs.run_helper", breaks_off)
+        with pytest.raises(DriverError, match="quota"):
+            await owners.ensure(tmp_path, (9000, 9000))
+    await owners.ensure(tmp_path, (5000, 5000))
+    assert (tmp_path / "rootfs").stat().st_uid == 5000

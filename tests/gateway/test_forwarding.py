@@ -335,7 +335,7 @@ async def test_a_request_is_passed_on_once_only(members: tuple[TestMember, TestM
     one, two = members
     two.gateway.routing.is_here = lambda _member_id: False  # type: ignore[method-assign]
     status, text = await ask(one.unix_session(), "GET", "/1.0/instances/c2")
-    assert (status, text) == (500, "Request was forwarded more than once")
+    assert (status, text) == (409, "It has just moved to another cluster member: try again")
 
 
 async def test_connections_to_members_are_kept(members: tuple[TestMember, TestMember]) -> None:

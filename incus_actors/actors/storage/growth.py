@@ -8,7 +8,6 @@ refuse a volume that is merely full.
 from __future__ import annotations
 
 from collections.abc import Mapping
-from typing import Final
 
 from msgspec.structs import replace
 
@@ -17,13 +16,11 @@ from incus_actors.actors.storage.open_files import limit_of
 from incus_actors.domain.generations import newest
 from incus_actors.domain.instance_config import DISK_SIZE
 from incus_actors.drivers.storage.generations import Generations, Weighs
-from incus_actors.drivers.storage.sizes import own_size, too_much
+from incus_actors.drivers.storage.sizes import full_bytes, own_size, too_much
 from incus_actors.drivers.storage.specs import PoolSpec, VolumeSpec
 from incus_actors.errors import UNREADABLE, ApiError
 from incus_actors.state.queries import instances as queries
 from incus_actors.state.queries.instances import InstanceRecord
-
-SPARE_BYTES: Final = 16 << 20  #: for the metadata of small volumes
 
 
 def as_it_is(host: Host, record: InstanceRecord, volume: VolumeSpec) -> VolumeSpec:
@@ -37,7 +34,7 @@ def most_bytes(host: Host, record: InstanceRecord, volume: VolumeSpec) -> int:
     if volume.is_disk or limit_of(host, volume) is None:
         return 0
     sizes = own_size(volume), own_size(as_it_is(host, record, volume))
-    return max(sizes) * 5 // 4 + SPARE_BYTES if all(sizes) else 0
+    return full_bytes(max(sizes)) if all(sizes) else 0
 
 
 def stream_bytes_max(host: Host, record: InstanceRecord, volume: VolumeSpec) -> int:

@@ -27,7 +27,7 @@ async def delete(host: Host, driver: StorageDriver, volume: VolumeSpec) -> None:
     await driver.delete_counted(volume)
     if volume.kind == "custom" and not await driver.is_freed(volume):
         text = "The volume is deleted, but its space is still taken, and counts for the project until it is free"
-        raise MemberError(text, remedy=_REMEDY)
+        raise MemberError(text, status=409, remedy=_REMEDY)
 
 
 async def check_room(host: Host, driver: StorageDriver, volume: VolumeSpec) -> None:
@@ -37,7 +37,7 @@ async def check_room(host: Host, driver: StorageDriver, volume: VolumeSpec) -> N
         return
     if not await driver.keeps_within(volume.pool, volume.project, limit):
         text = f'Deleted volumes of project "{volume.project}" still take more space in pool "{volume.pool.name}" than its limit'
-        raise MemberError(text, remedy=_REMEDY)
+        raise MemberError(text, status=409, remedy=_REMEDY)
 
 
 def limit_of(host: Host, volume: VolumeSpec) -> int | None:

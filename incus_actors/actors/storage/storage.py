@@ -316,7 +316,7 @@ async def _within_size(work: Coroutine[Any, Any, None], volume: VolumeSpec) -> N
             raise
         size = volume.config.get("size", "")
         text = f'Volume "{volume.name}" can\'t hold what comes: its size is {size}'
-        raise MemberError(text, remedy='give it a larger "size"') from error
+        raise MemberError(text, status=400, remedy='give it a larger "size"') from error
 
 
 async def _tidy(stack: AsyncExitStack) -> None:

@@ -32,8 +32,8 @@ async def begin(spec: InstanceSpec, run: Path, *, kernel_vsock: bool) -> list[Ch
     found: list[Child] = []
     try:
         for name, device in directories(spec).items():
-            if not await is_there(device):
-                raise DriverError(f'Failed to start device "{name}": its source is missing')
+            if not await is_there({**device, "source": f"{device['source']}/."}):
+                raise DriverError(f'Failed to start device "{name}": its source is missing, or no directory')
             found.append(_listening(run / f"{serial(name)}.sock", _server(name, device)))
         if any(device.get("type") == "tpm" for device in spec.devices.values()):
             found.append(_listening(run / "tpm.sock", _tpm(spec)))

@@ -81,10 +81,15 @@ async def disk_usage(disk: Path) -> Usage | None:
     return Usage(min(found.st_blocks * 512, found.st_size), found.st_size) if stat.S_ISREG(found.st_mode) else None
 
 
+def full_bytes(size: int) -> int:
+    """Return what a volume of this size may hold and be merely full: a quarter more, and something for the metadata of small ones."""
+    return size * 5 // 4 + (16 << 20)
+
+
 def too_much(volume: VolumeSpec, held_bytes: int) -> MemberError:
     """Return what is said when more is in a volume, or on its way there, than it may hold."""
     text = f'Volume "{volume.name}" can\'t have a size of {volume.config.get("size")}: {-(-held_bytes >> 20)} MiB are in it'
-    return MemberError(text, remedy='give it a larger "size"')
+    return MemberError(text, status=400, remedy='give it a larger "size"')
 
 
 def fit(volume: VolumeSpec, tree: Path, image: ImageFiles | None) -> None:

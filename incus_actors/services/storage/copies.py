@@ -223,7 +223,7 @@ class VolumeCopyService:
             new_id = tools.find(new, here=True).id
             if problem := await self._share_backups(row, new_id) or self._overtaken(row, snapshots):
                 await self._volumes.delete(new, caller)
-                raise BadRequestError(problem)
+                raise MemberError(problem, status=400)
             backups = transactions.pass_backups(row.id, new_id)
             await tools.commit(joined(transactions.repoint(renaming(tools.host, row, post.name), pool), backups))
             with contextlib.suppress(NotFoundError):

@@ -121,6 +121,8 @@ class VolumeTools:
         )
         if not found or (address.type == "image" and address.limited):
             raise NotFoundError(NOT_FOUND if address.member_id is None else NOT_ON_MEMBER)
+        if len(found) > 1 and address.type != "custom":  # an instance that moves has a second one for a while
+            found = [one for one in found if not one.phase] or found
         if len(found) > 1:
             raise MemberError(
                 f'More than one cluster member has a volume named "{address.name}". Please target a specific member'

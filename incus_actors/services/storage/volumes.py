@@ -124,7 +124,11 @@ class VolumeService:
             self._tools.snapshot(self._tools.find(replace(address, name=name)), snapshot)
             return VolumeState(usage=None)
         row = self._tools.find(address, here=True)
-        usage: Usage = await self._tools.ask(VolumeUsage(self._tools.spec(row)), deadline_s=600)
+        try:
+            usage: Usage = await self._tools.ask(VolumeUsage(self._tools.spec(row)), deadline_s=600)
+        except MemberError:
+            self._tools.check_idle(self._tools.find(address, here=True))  # it may not be there yet, or no longer
+            raise
         return VolumeState(usage=ShownUsage(used=usage.used_bytes, total=usage.total_bytes))
 
     # --- creating -------------------------------------------------------------------------------------------

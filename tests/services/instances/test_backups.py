@@ -57,7 +57,8 @@ async def test_there_and_back(machine: Machine) -> None:
     await take_in(machine, whole, "c2")
     await take_in(machine, alone, "c3")
     old, new = (machine.instances.life.get("default", name) for name in ("c1", "c2"))
-    assert (new.config, new.description, new.profiles) == (old.config, "d", ["default"])
+    own = {key: new.config[key] for key in ("volatile.uuid", "volatile.uuid.generation")}  # as c1 is still there
+    assert (new.config, new.description, new.profiles) == (old.config | own, "d", ["default"])
     assert content(machine, "c2").read_text() == content(machine, "c3").read_text() == "2"
     assert content(machine, "c2", "s0").read_text() == "1"
     assert [one.name for one in machine.instances.snapshots.all_of("default", "c2")] == ["s0"]

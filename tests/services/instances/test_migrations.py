@@ -129,6 +129,7 @@ async def test_a_snapshot_becomes_an_instance_and_a_move_keeps_its_identity(pair
     await second.execute("INSERT INTO profiles_devices (profile_id, name, type) VALUES (1, 'eth0', 0)")
     identity = {**first.config("c1"), "volatile.eth0.hwaddr": "10:66:6a:00:00:01"}
     identity["volatile.nothing.hwaddr"] = "10:66:6a:00:00:02"
+    identity["volatile.uuid"] = "a2489580-7f8a-4338-9577-99ed7c6ba6cb"  # both machines make up the same ones
     assert await migrate(first, second, posted("c1", alone=True, **identity)) == (None, None)
     new = second.config("c1")
     assert new["volatile.uuid"] == identity["volatile.uuid"]

@@ -4,6 +4,7 @@
 from __future__ import annotations
 
 import asyncio
+import errno
 import os
 
 import pytest
@@ -181,7 +182,7 @@ async def test_what_is_done_to_a_moving_volume_is_refused_or_ends_the_move(machi
         await machine.execute("UPDATE storage_volumes SET description = 'new' WHERE name = 'v'")  # it was under way
 
     monkeypatch.setattr(copies, "copy", copy_and_meddle)
-    with pytest.raises(BadRequestError, match="has changed while"):
+    with pytest.raises(MemberError, match="has changed while"):
         await copies.move(at("v"), VolumePost(name="w"), ignore)
     assert [(one.name, one.description) for one in await life.all_of("local", "default")] == [("v", "new")]
 
@@ -244,3 +245,28 @@ async def test_a_backup_brings_no_uuid_that_an_instance_has(machine):
     await machine.instances.life.delete("default", "c1")
     await imports.restore("default", "c3", "", await imports.save_upload(chunks(archive)), ignore)
     assert [machine.config(name)["volatile.uuid"] == first for name in ("c2", "c3")] == [False, True]
+
+
+async def test_a_start_on_a_full_disk_is_refused(machine):
+    """It ended the instance's actor, and a move that was to start it again never ended."""
+    await machine.create("c1", source=NOTHING, devices=root("1MiB"))
+    machine.driver.fail["start"] = OSError(errno.EDQUOT, "Disk quota exceeded")
+    with pytest.raises(MemberError, match=r'^Failed to start instance "c1": Disk quota exceeded$'):
+        await machine.instances.life.change_state("default", "c1", InstanceStatePut(action="start"))
+
+
+@pytest.mark.parametrize(
+    ("meanwhile", "status"), [("name = 'gone'", 404), ("node_id = 2", 409), ("description = ''", 500)]
+)
+async def test_what_fails_as_its_instance_goes_is_no_failure_of_the_server(machine, monkeypatch, meanwhile, status):
+    async def interrupted(*_given, **_named) -> None:
+        await machine.execute(f"UPDATE instances SET {meanwhile}")
+        raise MemberError("The work on the instance was interrupted")
+
+    await machine.create("c1", source=NOTHING, devices=root("1MiB"))
+    await machine.execute(
+        "INSERT INTO nodes (id, name, address, schema, api_extensions, arch) VALUES (2, 'm2', 'a', 1, 1, 2)"
+    )
+    monkeypatch.setattr(machine.instances.life, "patch", interrupted)
+    async with served(machine) as api:
+        assert (await api("PATCH", "/1.0/instances/c1", {}))[0] == status

@@ -21,13 +21,12 @@ from incus_actors.drivers.base import DriverError, Progress
 from incus_actors.drivers.commands import CommandError, run
 from incus_actors.drivers.images.base import ImageFiles
 from incus_actors.drivers.images.unpack import unpack
-from incus_actors.drivers.storage import trees
-from incus_actors.drivers.storage.base import BACKUP, DISK_FILE, RAW, ROUND, TAR
+from incus_actors.drivers.storage.base import DISK_FILE, RAW, ROUND, TAR
 from incus_actors.drivers.storage.generations import Generations
-from incus_actors.drivers.storage.path_storage import take_tree, tar_of
+from incus_actors.drivers.storage.path_storage import tar_of
 from incus_actors.drivers.storage.pool_threads import on_pool, to_the_end
-from incus_actors.drivers.storage.raw_stream import read_disk, write_disk
-from incus_actors.drivers.storage.sizes import check_beside, enlarge, fit, own_size, wanted_size
+from incus_actors.drivers.storage.raw_stream import read_disk
+from incus_actors.drivers.storage.sizes import check_beside, enlarge, fit, full_bytes, own_size, too_much, wanted_size
 from incus_actors.drivers.storage.specs import PoolSpec, Usage, VolumeSpec
 from incus_actors.drivers.storage.zfs import tools
 from incus_actors.drivers.storage.zfs.pools import ZFS, ZfsPools
@@ -36,10 +35,12 @@ from incus_actors.errors import BadRequestError
 with lazy.imports():
     from incus_actors.drivers.storage.zfs import lines
     from incus_actors.drivers.storage.zfs.generations import ZfsGenerations
+    from incus_actors.drivers.storage.zfs.receiver import ZfsReceiver
 
 _SNAPSHOT = "snapshot-"
 _SENDING = "sending-"  #: a moment that somebody reads
 _CLONED = "readonly"  #: the snapshot of an image that instances are cloned from
+_SETTLING_BYTES = 256 << 10  #: by so much ZFS may correct what it says a volume uses
 READERS_S = 60.0  #: so long a removal waits for those who read what is to go
 
 
@@ -95,9 +96,19 @@ class ZfsStorage(ZfsPools):
             raise
         return path
 
-    async def _limit(self, volume: VolumeSpec, size: int) -> None:
-        if not volume.is_disk:
+    async def _limit(self, volume: VolumeSpec, size: int, *, full: bool = False) -> None:
+        """Raises MemberError if more is in it; a volume that is merely `full` is let have what it has."""
+        if volume.is_disk:
+            return
+        try:
             await run("zfs", "set", f"quota={size or 'none'}", self.dataset(volume))
+        except CommandError as error:
+            if "less than current used" not in error.stderr:
+                raise
+            used = (await self.volume_usage(volume)).used_bytes
+            if not full or used > full_bytes(size):
+                raise too_much(volume, used) from None
+            await self._limit(volume, used + _SETTLING_BYTES)
 
     async def _image(self, pool: PoolSpec, image: ImageFiles, progress: Progress | None) -> str:
         """Return the snapshot that instances of an image are cloned from."""
@@ -252,10 +263,13 @@ class ZfsStorage(ZfsPools):
                     raise
 
     async def _hold(self, volume: VolumeSpec, *, strict: bool) -> None:
-        """Give a volume that was made of something else its size. `strict`: raise MemberError if a disk has more."""
+        """Give a volume that was made of something else its size. `strict`: raise MemberError if it has more. Else it may be
+        full: ZFS stops a writer only beyond the quota, and takes none that is below what is there."""
         if strict and volume.is_disk:
             await check_beside(await self.activate_volume(volume), volume.config)
-        if size := own_size(volume):
+        if (size := own_size(volume)) and not volume.is_disk:
+            await self._limit(volume, size, full=not strict)
+        elif size:
             await self.resize_volume(volume, size if strict else max(size, await self.size_min(volume, "")))
 
     async def size_min(self, volume: VolumeSpec, snapshot: str) -> int:
@@ -367,56 +381,3 @@ class ZfsStorage(ZfsPools):
         await self._make(dataset, path)
         if size_max:
             await run("zfs", "set", f"quota={size_max}", dataset)
-
-
-class ZfsReceiver:
-    """See storage.VolumeReceiver. Everything is in `dataset`, mounted at `path`, until it is kept."""
-
-    def __init__(
-        self, storage: ZfsStorage, volume: VolumeSpec, form: str, dataset: str, path: Path, *, moves: bool
-    ) -> None:
-        self._storage = storage
-        self._volume = volume
-        self._form = form
-        self._dataset = dataset
-        self._path = path
-        self._moves = moves
-        #: Of all that comes together, 0: any. In a move a difference writes before it removes
-        self._size_max = 2 * volume.most_bytes if moves else own_size(volume)
-        self._snapshots: list[str] = []  #: that have come in
-        self._whole = False
-        self._begun = False  #: a stream of ZFS has made the dataset
-        self._prepared = False  #: it has the mount point of the volume
-
-    async def receive(self, snapshot: str, chunks: AsyncIterator[bytes]) -> None:
-        """Take one snapshot, or ("") the volume itself. Raises DriverError."""
-        self._whole = not snapshot
-        if snapshot:
-            self._snapshots.append(snapshot)
-        if self._form == ZFS:
-            await commands.feed(chunks, "zfs", "receive", *(["-F"] if self._begun else []), "-u", self._dataset)
-            self._begun = True
-            if self._moves and snapshot.startswith(ROUND) and not self._prepared:  # the instance still runs
-                await self._storage.prepare_mountpoint(self._volume, self._dataset)
-                self._prepared = True
-            return
-        if self._form not in (TAR, RAW, BACKUP):
-            raise BadRequestError(f"Unknown format of streams: {self._form}")
-        if not await tools.exists(self._dataset):
-            await self._storage.make_dataset(self._dataset, self._path, 0 if self._volume.is_disk else self._size_max)
-        if self._form == RAW:
-            await trees.empty_tree(self._path)
-            await write_disk(self._path / DISK_FILE, chunks, size_max=self._size_max)
-        else:
-            await take_tree(self._volume, self._path, self._form, snapshot, chunks)
-        if snapshot:
-            await tools.snapshot(f"{self._dataset}@{_SNAPSHOT}{snapshot}")
-
-    async def keep(self) -> None:
-        """Make it visible. Raises DriverError."""
-        if not self._whole:
-            raise DriverError("The volume itself is missing in the stream")
-        if self._prepared:
-            await self._storage.adopt_prepared(self._volume, self._dataset)
-        else:
-            await self._storage.adopt(self._volume, self._dataset, self._snapshots, moves=self._moves)

@@ -17,6 +17,7 @@ from weakref import WeakValueDictionary
 from incus_actors.drivers import commands
 from incus_actors.drivers.base import DriverError
 from incus_actors.drivers.commands import CommandError, run
+from incus_actors.errors import BadRequestError
 
 _MODULE_VERSION = Path("/sys/module/zfs/version")
 #: What ZFS takes in names, and what leads to no other dataset nor, as "a%z" or "a,b", to several snapshots at once.
@@ -98,6 +99,7 @@ async def when_free(*argv: str) -> None:
         try:
             await (mounting if argv[1] in ("rename", "rollback") else run)(*argv)  # these mount again
         except CommandError as error:
+            _check_length(error)
             if "busy" not in error.stderr:
                 raise
             await asyncio.sleep(BUSY_S)
@@ -117,7 +119,18 @@ async def snapshot(*names: str) -> None:
     async with contextlib.AsyncExitStack() as held:
         for dataset in sorted({name.partition("@")[0] for name in names}):
             await held.enter_async_context(no_snapshots(dataset))
-        await run("zfs", "snapshot", *names)
+        try:
+            await run("zfs", "snapshot", *names)
+        except CommandError as error:
+            _check_length(error)
+            raise
+
+
+def _check_length(error: CommandError) -> None:
+    """Raise BadRequestError if a name is what ZFS has refused."""
+    if "name is too long" in error.stderr:
+        text = "ZFS takes 255 characters for the names of a pool, a project, a volume and its snapshot together"
+        raise BadRequestError(text, remedy="choose a shorter name") from error
 
 
 async def below(dataset: str) -> list[str]:

@@ -1,4 +1,4 @@
-"""What a tenant found on ZFS: removals beside readers, and moves that bring more than a disk may hold."""
+"""What a tenant found on ZFS: removals beside readers, full volumes, and moves that bring more than a disk may hold."""
 
 from __future__ import annotations
 
@@ -11,9 +11,12 @@ from msgspec.structs import replace
 from zfs_kit import answering
 
 from incus_actors.drivers.base import DriverError
+from incus_actors.drivers.rootfs import RootfsOwners
 from incus_actors.drivers.storage.base import TAR
 from incus_actors.drivers.storage.path_storage import tar_of
 from incus_actors.drivers.storage.zfs import driver as zfs_driver
+from incus_actors.drivers.storage.zfs.pools import ZFS
+from incus_actors.errors import BadRequestError, MemberError
 from incus_actors.tasks import spawn
 
 from .datasets_kit import custom
@@ -56,3 +59,30 @@ async def test_a_move_is_ended_at_twice_of_what_the_volume_may_hold(driver, pool
     async with driver.receiver(volume, TAR, moves=True) as receiver:
         with pytest.raises(DriverError, match="quota exceeded"):
             await receiver.receive("", tar_of(tree))
+
+
+async def test_a_full_volume_starts_and_moves(driver, pool):
+    """ZFS lets a writer go beyond the quota, and then refuses everything, that quota, too."""
+    volume, owners = replace(custom(pool, "v"), config={"size": "1MiB"}), RootfsOwners()
+    path = await driver.create_volume(volume)
+    (path / "rootfs").mkdir()
+    await owners.ensure(path, (5000, 5000))
+    with pytest.raises(OSError, match="quota exceeded"):
+        (path / "f").write_bytes(os.urandom(16 << 20))
+    await owners.ensure(path, (5000, 5000))
+    with pytest.raises(MemberError, match=r"can't have a size of 1MiB: \d+ MiB are in it"):
+        await driver.copy_volume(volume, replace(volume, name="copy"))
+    async with driver.receiver(moved := replace(volume, name="moved"), ZFS, moves=True) as receiver:
+        await receiver.receive("", driver.send(volume, "", ZFS))
+        await receiver.keep()
+    usage = await driver.volume_usage(moved)
+    assert 1 << 20 < usage.used_bytes <= usage.total_bytes < usage.used_bytes + (1 << 20)
+
+
+async def test_names_that_are_too_long_together(driver, pool):
+    volume = custom(pool, "v")
+    await driver.create_volume(volume)
+    await driver.create_snapshot(volume, "s" * 120)
+    for work in (driver.create_snapshot(volume, "s" * 250), driver.rename_volume(volume, custom(pool, "w" * 128))):
+        with pytest.raises(BadRequestError, match="ZFS takes 255 characters"):
+            await work

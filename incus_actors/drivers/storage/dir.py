@@ -7,6 +7,10 @@ deletes.
 
 from __future__ import annotations
 
+import contextlib
+import fcntl
+import os
+from array import array
 from collections.abc import Mapping
 from pathlib import Path
 
@@ -23,6 +27,18 @@ from incus_actors.drivers.storage.specs import PoolSpec, VolumeSpec
 from incus_actors.errors import BadRequestError
 
 _CONFIG_KEYS = {"source", "source.wipe", "rsync.bwlimit", "rsync.compression"}
+_FS_IOC_GETFLAGS, _FS_IOC_SETFLAGS, _FS_TOPDIR_FL = 0x80086601, 0x40086602, 0x20000
+
+
+def _spread(directory: Path) -> None:
+    """Have ext4 put the directories in there far from each other (`chattr +T`): where many files were removed within the last minutes, the kernel
+    looks at each of them before it makes a new one."""
+    descriptor, flags = os.open(directory, os.O_RDONLY | os.O_DIRECTORY), array("i", [0, 0])
+    with contextlib.suppress(OSError):  # a hint that other file systems don't take
+        fcntl.ioctl(descriptor, _FS_IOC_GETFLAGS, flags)
+        flags[0] |= _FS_TOPDIR_FL
+        fcntl.ioctl(descriptor, _FS_IOC_SETFLAGS, flags)
+    os.close(descriptor)
 
 
 class DirStorage(PathStorage):
@@ -68,16 +84,17 @@ class DirStorage(PathStorage):
                 raise DriverError(f'Source path "{path}" is within the directory of the server')
             if any(entry.name not in DIRECTORIES for entry in await listed(path)):  # those are of an unfinished attempt
                 raise DriverError(f"Source path '{path}' isn't empty")
-        await on_pool(self._base.mkdir, mode=0o711, parents=True, exist_ok=True)
-        await on_pool(path.mkdir, mode=0o711, exist_ok=True)
-        await self._prepare(path)
+        await on_pool(self._make_pool, path)
         return {**pool.config, "source": str(path)}
 
-    async def _prepare(self, path: Path) -> None:
-        """Make the directories of a pool. On ext4 those of instances are far from each other: where many files were removed within the last
-        minutes, the kernel looks at each of them before it makes a new one."""
-        await on_pool(self._make_directories, path)
-        await commands.run_quietly("chattr", "+T", "--", str(path / KINDS["container"]))
+    def _make_pool(self, path: Path) -> None:
+        self._base.mkdir(mode=0o711, parents=True, exist_ok=True)
+        path.mkdir(mode=0o711, exist_ok=True)
+        self._prepare(path)
+
+    def _prepare(self, path: Path) -> None:
+        self._make_directories(path)
+        _spread(path / KINDS["container"])
 
     async def update_pool(self, pool: PoolSpec, old: Config) -> None:
         """No key of a directory's asks for anything on the machine."""
@@ -87,7 +104,7 @@ class DirStorage(PathStorage):
         path = self.pool_path(pool)
         if not await on_pool(path.is_dir):
             raise DriverError(f"Source path '{path}' doesn't exist")
-        await self._prepare(path)
+        await on_pool(self._prepare, path)
 
     async def delete_pool(self, pool: PoolSpec) -> None:
         """Remove it. Raises DriverError if volumes are left. Idempotent."""

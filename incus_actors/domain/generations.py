@@ -108,13 +108,14 @@ class Follower(Struct):
 
 class Chain(Struct, eq=False):
     """`tag` makes names different from those of another life of the daemon. `own`: generations that are here. `apart`: snapshots have nothing in
-    common with the volume that would save sending it."""
+    common with the volume that would save sending it. `any_order`: a generation can be sent as its difference to a later one."""
 
     key: str
     epoch: int
     tag: str
     own: set[str]
     apart: bool = False
+    any_order: bool = False
     followers: dict[int, Follower] = field(default_factory=dict)
     snapshots: Mapping[str, str] = field(default_factory=dict)  #: of the user: name → generation
     busy: bool = False
@@ -216,6 +217,12 @@ class Chain(Struct, eq=False):
         kept = [name for name in own if name in has]  # in the order of their making
         before, parts = newest(has) or (kept[-1] if kept else min(has, default="")), []
         lacking = [name for name in own if name in self.own and name not in has]
+        if (
+            self.any_order and not follower.newest
+        ):  # a first copy gets what others have: any two can go on by differences
+            lacking += sorted(
+                (name for name in self._wanted() & self.own - {self.last} if newest([name])), key=position
+            )
         if self.last and self.last not in has:
             lacking.append(self.last)
         for name in lacking:
@@ -237,7 +244,6 @@ class Chain(Struct, eq=False):
         wanted = {self.last, *self.snapshots.values()}
         for follower in self.followers.values():
             wanted |= {follower.newest, *(name for part in follower.sending for name in (part.name, part.before))}
-        # Of each two: one that has just got its first copy has nothing in common with one that is away
         wanted |= {newest(one.has & other.has) for one, other in combinations(self.followers.values(), 2)}
         if not all(follower.heard for follower in self.followers.values()):
             wanted |= self._found

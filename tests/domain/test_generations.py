@@ -255,6 +255,17 @@ def test_a_first_copy_does_not_cost_two_others_what_they_have_in_common() -> Non
     assert chain.kept_by(2) == [old, new]
 
 
+def test_a_first_copy_gets_what_one_has_that_is_away() -> None:
+    one = chain(m2="seeding", m3="seeding")
+    one.any_order = True
+    first = capture(one, 1000)
+    send(one, 2)
+    capture(one, 2000)
+    last = capture(one, 3000)
+    assert send(one, 3) == (Part(first, ""), Part(last, first))
+    assert one.kept_by(3) == [first, last]
+
+
 def test_a_member_with_a_new_id_needs_only_a_difference() -> None:
     """What it had was removed here before it was asked."""
     chain = Chain("1-a", 0, "x", set())

@@ -86,6 +86,7 @@ class Trees:
     """drivers.storage.generations.Generations: directories; `sent`: (generation, the one before), in order."""
 
     attaches = True
+    any_order = True
     every_ms = 0
 
     def __init__(self, storage: DirStorage) -> None:

@@ -59,6 +59,14 @@ SEEN_IN: list[tuple[Broken, Callable[[], None]]] = [
     ),
     (
         by(
+            "H-BASE",
+            "an evacuation ends before all have begun elsewhere",
+            ("incus_actors.actors.cluster.evacuation_plans:EvacuationPlans._evacuate", "one.id in unbegun", "False"),
+        ),
+        scenarios.test_44_a_member_is_not_evacuated_before_all_have_begun_elsewhere,
+    ),
+    (
+        by(
             "H-PLAN",
             "nobody goes on with a plan that was interrupted",
             ("incus_actors.actors.plans.actor:PlansActor._look", "and not known:", "and not known and not row.claim:"),

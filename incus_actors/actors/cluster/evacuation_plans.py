@@ -99,9 +99,10 @@ class EvacuationPlans:
         name = self._name(work.subject_id)
 
         def waiting() -> list[InstanceRecord]:
-            """Who is still here; and who has gone, and may not have been started there."""
-            everyone = self._records()
-            gone = [one for one in everyone if _from(one, name) and one.node_id != work.subject_id and _ran(one)]
+            """Who is still here; and who has gone, and may not have begun there, or not have been started."""
+            everyone, unbegun = self._records(), leases.given_by(self._host.database(), work.subject_id)
+            away = [one for one in everyone if one.node_id != work.subject_id]
+            gone = [one for one in away if one.id in unbegun or (_from(one, name) and _ran(one))]
             return [*(one for one in everyone if one.node_id == work.subject_id), *gone]
 
         failures = await self._each(work, waiting, "boot.stop.priority", self._leave)
@@ -115,7 +116,9 @@ class EvacuationPlans:
 
     async def _leave(self, work: Work, record: InstanceRecord) -> None:
         if record.node_id != work.subject_id:
-            await self._ask(work, record, Way.START)
+            await self._begun(work, record)
+            if _ran(record):
+                await self._ask(work, record, Way.START)
             return
         record = await self._made(work, record)
         if record.phase == "creating":
@@ -133,6 +136,18 @@ class EvacuationPlans:
                 if one.running:
                     raise MemberError(f"Failed to migrate instance {one.title}: {error}") from error
                 # it stays where it is: it doesn't run, and that is what counts
+
+    async def _begun(self, work: Work, record: InstanceRecord) -> None:
+        """Return when an instance has begun where it went. Until then it may have to come back: nobody else need have its last writes.
+        Raises NotFoundError if it is given to another member, MemberError after TRIES."""
+        for _ in range(TRIES):
+            standing = leases.standing(self._host.database(), record.id)
+            if standing is None or not standing.given or not self.is_ours(work):
+                return
+            if standing.owner != record.node_id:
+                raise NotFoundError("Instance not found")
+            await asyncio.sleep(AGAIN_S)
+        raise MemberError(f'"{record.location}" has not begun it')
 
     async def _made(self, work: Work, record: InstanceRecord) -> InstanceRecord:
         """Return an instance when it has been made, or as it still is after TRIES: an archive may come for hours. Nobody waits at a door for that.

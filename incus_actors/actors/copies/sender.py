@@ -208,7 +208,7 @@ class CopySender:
         known = self._kept.get(record.id)
         if known is None or known.volume.pool != volume.pool or (known.chain.key, known.chain.epoch) != (key, epoch):
             own = set(of(key, await generations.there(volume.pool)))
-            chain = Chain(key, epoch, self._host.incarnation, own, apart=generations.every_ms > 0)
+            chain = Chain(key, epoch, self._host.incarnation, own, generations.every_ms > 0, generations.any_order)
             return Kept(record, volume, chain)
         if host_bridges(record.expanded_devices).items() - host_bridges(known.record.expanded_devices).items():
             known.chain.needs_more()

@@ -53,6 +53,7 @@ class DirGenerations:
     """See Generations."""
 
     attaches = False
+    any_order = False
     every_ms = 60_000
 
     def __init__(self, storage: DirStorage) -> None:

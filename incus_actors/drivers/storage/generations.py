@@ -68,9 +68,11 @@ class Weighs(Protocol):
 
 class Generations(Protocol):
     """Nothing of this touches a volume, but `promote`, which makes one. `attaches`: whether a generation can have attached volumes. `every_ms`:
-    copies follow so seldom, as each moment costs time; 0: as often as anybody likes."""
+    copies follow so seldom, as each moment costs time; 0: as often as anybody likes. `any_order`: `difference` takes any two, also an older
+    generation behind a later snapshot."""
 
     attaches: bool
+    any_order: bool
     every_ms: int
 
     async def there(self, pool: PoolSpec) -> list[str]:

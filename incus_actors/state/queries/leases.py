@@ -108,6 +108,12 @@ def with_copies(db: Reader, owner: int) -> dict[str, frozenset[int]]:
     return {name: frozenset(members) for name, members in found.items()}
 
 
+def given_by(db: Reader, member_id: int) -> frozenset[int]:
+    """Return the instances that a member had last, and nobody has begun since."""
+    sql = "SELECT instance_id FROM ha_instances WHERE phase = 'given' AND came_from = ?"
+    return frozenset(row[0] for row in db.query(sql, (member_id,))) if there(db) else frozenset()
+
+
 def base(db: Reader, instance_id: int) -> str:
     """Return the generation from which the owner of an instance has begun, "" if it never changed hands."""
     return str(db.scalar("SELECT base FROM ha_instances WHERE instance_id = ?", (instance_id,)) or "")

@@ -267,6 +267,20 @@ def test_44_an_answer_is_lost_with_a_link_that_is_back_before_it_counts_as_down(
         assert places(world) == ["m3"]
 
 
+def test_44_a_member_is_not_evacuated_before_all_have_begun_elsewhere() -> None:
+    """Nobody else has the last writes of one that it had only taken in. They were lost when its target died."""
+    with cluster(Shape(4, (1,), 2)) as (world, first, *_):
+        users.maintain(world, first, "evacuate")
+        evacuated(world, first)
+        owner = world.judge.rows[1].owner
+        world.until(lambda: len(world.judge.rows[1].current) > 1, REST_S)
+        users.maintain(world, owner, "evacuate")
+        world.until(lambda: world.judge.rows[1].given, 2)
+        world.judge.rows[1].owner.power_off()
+        world.until(world.all_run, REST_S)
+        assert world.judge.lives[1][-1].lost_us == 0
+
+
 def test_45_one_of_six_can_not_move() -> None:
     """Both other members have files of that name, which nobody knows."""
     with cluster(Shape(3, SIX.homes, 0)) as (world, first, owner, other):

@@ -54,6 +54,7 @@ class BtrfsGenerations:
     when the volume itself is."""
 
     attaches = True
+    any_order = True
     every_ms = 0
 
     def __init__(self, storage: BtrfsStorage) -> None:

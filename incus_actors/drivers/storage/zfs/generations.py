@@ -73,6 +73,7 @@ class ZfsGenerations:
     """See Generations."""
 
     attaches = True
+    any_order = False  # snapshots are in one line
     every_ms = 0
 
     def __init__(self, storage: ZfsStorage) -> None:

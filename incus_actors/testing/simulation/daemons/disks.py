@@ -269,6 +269,7 @@ class PoolGenerations(_OnDisk):
     """drivers.storage.generations.Generations, without attached volumes."""
 
     attaches = False
+    any_order = True
     every_ms = 0
 
     async def there(self, _pool: PoolSpec) -> list[str]:

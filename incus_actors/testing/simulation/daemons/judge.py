@@ -26,6 +26,8 @@ if TYPE_CHECKING:
 
 #: A member that nothing has happened to for so long is asked by the leader, and answers with what it had a little earlier
 CALM_US, ASKED_US = 6_000_000, 1_000_000
+#: After so long the leader knows that a member is there again
+BACK_US = 2_000_000
 
 _INSTANCES = (
     "SELECT i.id, i.name, i.node_id, IFNULL(h.epoch, 0), IFNULL(h.phase, ''), c.value FROM instances i"
@@ -75,7 +77,6 @@ class Judge:
         self.deleted: set[int] = set()
         self.settings = Settings()
         self._machines: dict[int, Machine] = {}
-        self._chained: set[tuple[int, str, str]] = set()
 
     def id_of(self, name: str) -> int:
         """Return the id of an instance."""
@@ -138,7 +139,7 @@ class Judge:
                 lives[-1].taken = True
                 self._taken(instance, before, row.owner)
             elif before.given and row.owner not in (before.owner, lives[-1].machine):
-                lives[-1].taken = True  # the target of a move has not begun: any current copy may go on
+                lives[-1].taken |= not self._world.is_calm(lives[-1].machine, BACK_US)  # else it goes back
         elif before.given or before.owner is not row.owner:
             if volume is None:
                 self._fail("H-BASE", f"{row.owner} begins {row.name} without a volume")
@@ -213,21 +214,17 @@ class Judge:
         return bool(lives)
 
     def chains(self) -> None:
-        """H-CHAIN: two members with an instance or a whole copy of it still have a generation in common, if they had one that its
-        owner has, too. A first copy has only the newest, which one that is away lacks."""
+        """H-CHAIN: any two members with an instance or a copy of it have a generation in common, or one of them is seeding."""
         names: dict[tuple[int, Machine], set[str]] = {}
         for machine in self._world.machines:
             for name, kept in machine.disk.generations.items():
                 if kept.synced:
                     names.setdefault((kept.content.instance, machine), set()).add(name)
-        before, self._chained = self._chained, set()
         for instance, row in self.rows.items():
             have = [
-                one for one in self._world.machines if one is row.owner or row.copies.get(one, "seeding") != "seeding"
+                row.owner,
+                *(one for one, state in row.copies.items() if state != "seeding" and one is not row.owner),
             ]
-            for one, other in combinations(have, 2):
-                common = names.get((instance, one), set()) & names.get((instance, other), set())
-                if common & names.get((instance, row.owner), set()):
-                    self._chained.add((instance, one.name, other.name))
-                elif not common and (instance, one.name, other.name) in before:
-                    self._fail("H-CHAIN", f"{one} and {other} have no generation of {row.name} in common any more")
+            for one, other in combinations(have if instance not in self.deleted else (), 2):
+                if names.get((instance, one), set()).isdisjoint(names.get((instance, other), ())):
+                    self._fail("H-CHAIN", f"{one} and {other} have no generation of {row.name} in common")

@@ -91,22 +91,19 @@ def rejoin(world: World, machine: Machine, through: Machine) -> None:
     machine.start()
 
 
-def _rehearse(world: World, machine: Machine, asked: Machine) -> dict[str, Any]:
-    """Return what is said while no generation is on its way: one that arrives may change who has the newest."""
-    while True:
-        world.until(lambda: not any(daemon.alive for daemon in world.network.readers), 30)
-        sent = len(world.sent)
-        world.wait(0.01)  # until its owner knows
-        said = world.do(asked, lambda parts: parts.services.protection.status.shown([machine.name]))
-        if len(world.sent) == sent:
-            return said
+def _rehearse(world: World, machine: Machine, asked: Machine) -> tuple[dict[str, Any], bool]:
+    """Return what is said, and whether a generation was on its way meanwhile."""
+    sent, coming = len(world.sent), any(daemon.alive for daemon in world.network.readers)
+    world.wait(0.01)  # until an owner knows what has come
+    said = world.do(asked, lambda parts: parts.services.protection.status.shown([machine.name]))
+    return said, coming or len(world.sent) > sent
 
 
 def die_as_rehearsed(world: World, machine: Machine, asked: Machine) -> None:
     """H-SAME: `ha rehearse --kill`, then that machine loses power; return when its instances run where it was said, in time, with no more loss.
-    Raises ViolationError."""
+    A generation that is on its way may still make another copy the newest. Raises ViolationError."""
     judge, fail = world.judge, world.loop.fail
-    said = _rehearse(world, machine, asked)
+    said, coming = _rehearse(world, machine, asked)
     rows = {judge.id_of(row["name"]): row for row in said["instances"]}
     world.note(f"rehearsed: {said}")
     machine.power_off()
@@ -120,7 +117,7 @@ def die_as_rehearsed(world: World, machine: Machine, asked: Machine) -> None:
     world.until(lambda: all(map(elsewhere, going)), within_s, "H-SAME")
     for one, row in rows.items():
         owner, lost_s = judge.rows[one].owner.name, judge.lives[one][-1].lost_us / 1e6
-        if owner != (row["goes_to"] or machine.name):
+        if owner != (row["goes_to"] or machine.name) and not (coming and one in going):
             fail("H-SAME", f"{row['name']} is on {owner}, and was to go to {row['goes_to'] or 'nobody'}")
         elif one in going and (row["loss_s"] is None or lost_s > row["loss_s"]):
             fail("H-SAME", f"{row['name']} has lost {lost_s} s, and was to lose {row['loss_s']}")

@@ -127,6 +127,26 @@ async def test_copies_follow_and_become_volumes_and_the_way_back_is_a_difference
     assert "v@1" not in await new.driver.generations.there(new.pool)
 
 
+async def test_an_older_generation_can_come_behind_a_later_snapshot(sides) -> None:
+    """A first copy gets what others have, so that it can send them differences."""
+    old, new = sides
+    volume = old.volume("v")
+    await old.driver.create_volume(volume)
+    old.file("v").write_text("1")
+    await old.capture(Subject(volume, "", "v@1"))
+    old.file("v").write_text("2")
+    await old.driver.create_snapshot(volume, "s")
+    old.file("v").write_text("3")
+    await old.capture(Subject(volume, "v@1", "v@3", snapshots={"s": "v@s"}))
+    assert not any((await send(old, new, ("v@s", ""), ("v@1", "v@s"), ("v@3", "v@1"))).values())
+    assert [(new.place / name / "file").read_text() for name in ("v@1", "v@s", "v@3")] == ["1", "2", "3"]
+    await new.driver.generations.promote(new.pool, "v@3", new.volume("v"), {})
+    new.file("v").write_text("4")
+    await new.capture(Subject(new.volume("v"), "v@3", "v@4"))
+    assert await send(new, old, ("v@4", "v@1")) == {"v@4": ""}
+    assert (old.place / "v@4" / "file").read_text() == "4"
+
+
 async def test_a_generation_that_is_being_sent_goes_later(sides) -> None:
     """It was forgotten, and kept what the volume held at that moment for as long as the daemon ran."""
     old, _ = sides

@@ -42,7 +42,7 @@ from incus_actors.drivers.storage.specs import PoolSpec, VolumeSpec
 from incus_actors.errors import ApiError, BadRequestError, ConflictError, NotFoundError, UnavailableError
 from incus_actors.model.caller import Caller
 from incus_actors.model.lifecycle import Lifecycle
-from incus_actors.model.shares import ShareState
+from incus_actors.model.phases import ShareState
 from incus_actors.model.transaction import Guard, Outcome, Transaction
 from incus_actors.state.database import Database
 from incus_actors.state.queries import instances as queries

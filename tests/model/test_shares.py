@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from incus_actors.model.shares import ShareState
+from incus_actors.model.phases import ShareState
 
 
 def test_clients_only_hear_words_that_they_know():

@@ -12,8 +12,8 @@ from instance_kit import until
 from service_kit import ServiceKit, running_services, wait_for_members
 
 from incus_actors.errors import ApiError
+from incus_actors.model.phases import ShareState
 from incus_actors.model.resources import NetworksPost, PoolsPost
-from incus_actors.model.shares import ShareState
 from incus_actors.services.server.plans import unfinished
 from incus_actors.state import schema
 from incus_actors.state.queries import networks, storage

@@ -24,7 +24,7 @@ from incus_actors.domain.networks.acls import KEY
 from incus_actors.drivers.base import DriverError
 from incus_actors.drivers.networks.bridge import NetworkDriver, NetworkSpec
 from incus_actors.errors import UNREADABLE, ApiError, ConflictError, MemberError, UnavailableError
-from incus_actors.model.shares import ShareState
+from incus_actors.model.phases import ShareState
 from incus_actors.model.transaction import Transaction
 from incus_actors.state.queries import acls as acl_queries
 from incus_actors.state.queries import forwards as forward_queries

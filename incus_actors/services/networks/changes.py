@@ -30,9 +30,9 @@ from incus_actors.model.caller import Caller
 from incus_actors.model.config_keys import ConfigError, merged, without_empty
 from incus_actors.model.lifecycle import Lifecycle
 from incus_actors.model.network_values import Network
+from incus_actors.model.phases import ShareState
 from incus_actors.model.resources import Network as ShownNetwork
 from incus_actors.model.resources import NetworkPut, NetworksPost
-from incus_actors.model.shares import ShareState
 from incus_actors.model.transaction import Transaction
 from incus_actors.services.networks import interfaces
 from incus_actors.services.networks.networks import NOT_LOADED, NetworkService

@@ -11,8 +11,8 @@ from typing import Any, Final
 from incus_actors.domain.project_rules import network_allowed
 from incus_actors.errors import NotFoundError
 from incus_actors.identity import Identity
+from incus_actors.model.phases import ShareState
 from incus_actors.model.resources import Network
-from incus_actors.model.shares import ShareState
 from incus_actors.services.networks import interfaces
 from incus_actors.services.projects.guard import config_of
 from incus_actors.services.urls import url_of

@@ -19,7 +19,7 @@ from incus_actors.consensus.api import Consensus
 from incus_actors.consensus.commit import commit_if_current
 from incus_actors.errors import ApiError, MemberError
 from incus_actors.identity import Identity
-from incus_actors.model.shares import ShareState
+from incus_actors.model.phases import ShareState
 from incus_actors.services.cluster.absence import Absence, peer_down, peer_failed
 from incus_actors.services.cluster.member_wait import MemberWait
 from incus_actors.services.networks.networks import NOT_LOADED

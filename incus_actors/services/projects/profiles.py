@@ -29,8 +29,8 @@ from incus_actors.errors import BadRequestError, ForbiddenError, MemberError, No
 from incus_actors.model import config_keys
 from incus_actors.model.caller import Caller
 from incus_actors.model.lifecycle import Lifecycle
+from incus_actors.model.phases import ShareState
 from incus_actors.model.resources import NamePost, Profile, ProfilePut, ProfilesPost
-from incus_actors.model.shares import ShareState
 from incus_actors.model.transaction import NOTHING, Guard, Transaction, joined
 from incus_actors.services.projects import guard as project_guard
 from incus_actors.services.projects.profile_followers import ProfileFollowers

@@ -9,7 +9,7 @@ from __future__ import annotations
 from collections.abc import Iterator
 from typing import Any, Final
 
-from incus_actors.model.shares import ShareState
+from incus_actors.model.phases import ShareState
 from incus_actors.state.database import Database
 from incus_actors.state.queries import plans as queries
 from incus_actors.state.queries.cluster import known_member

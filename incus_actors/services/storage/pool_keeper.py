@@ -21,7 +21,7 @@ from incus_actors.consensus.commit import commit, commit_if_current
 from incus_actors.drivers.storage.specs import PoolSpec, Usage
 from incus_actors.errors import ApiError, MemberError
 from incus_actors.identity import Identity
-from incus_actors.model.shares import ShareState
+from incus_actors.model.phases import ShareState
 from incus_actors.services.cluster.absence import peer_failed
 from incus_actors.services.cluster.member_wait import MemberWait
 from incus_actors.state.database import Database

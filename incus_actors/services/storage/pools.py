@@ -21,8 +21,8 @@ from incus_actors.identity import Identity
 from incus_actors.model import config_keys
 from incus_actors.model.caller import Caller
 from incus_actors.model.lifecycle import Lifecycle
+from incus_actors.model.phases import ShareState
 from incus_actors.model.resources import Amount, Pool, PoolPut, PoolResources, PoolsPost
-from incus_actors.model.shares import ShareState
 from incus_actors.model.transaction import NOTHING
 from incus_actors.services.cluster.absence import peer_down
 from incus_actors.services.projects import guard as project_guard

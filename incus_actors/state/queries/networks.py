@@ -8,7 +8,7 @@ from __future__ import annotations
 from msgspec import Struct
 
 from incus_actors import lazy
-from incus_actors.model.shares import ShareState
+from incus_actors.model.phases import ShareState
 from incus_actors.state.reader import Reader
 from incus_actors.state.transactions.networks import ADDRESSES_SQL, HIDDEN_PREFIX, Rows
 

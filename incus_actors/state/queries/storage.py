@@ -10,7 +10,7 @@ from msgspec import Struct
 from incus_actors.domain.leases.leases import SHARED
 from incus_actors.domain.members import MemberState
 from incus_actors.model.config_values import is_true
-from incus_actors.model.shares import ShareState
+from incus_actors.model.phases import ShareState
 from incus_actors.state.reader import Reader
 
 VOLUME_TYPES = {0: "container", 1: "image", 2: "custom", 3: "virtual-machine"}

@@ -13,7 +13,7 @@ from msgspec import Struct
 from incus_actors.domain.members import MemberState
 from incus_actors.model.cluster import MemberConfigKey
 from incus_actors.model.config_keys import LOCAL_NETWORK_KEYS, LOCAL_POOL_KEYS
-from incus_actors.model.shares import ShareState
+from incus_actors.model.phases import ShareState
 from incus_actors.model.transaction import Guard, Outcome, Statement, Transaction, Value
 
 CERTIFICATE_SERVER = 2  #: certificates.type

@@ -7,7 +7,7 @@ from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
 
-from incus_actors.model.shares import ShareState
+from incus_actors.model.phases import ShareState
 from incus_actors.model.transaction import Guard, Statement, Transaction, Value
 
 PENDING, CREATED, ERRORED, CREATING, DELETING, UNDOING = map(int, ShareState)

@@ -14,8 +14,8 @@ from incus_actors.errors import (
     MemberError,
     NotFoundError,
 )
+from incus_actors.model.phases import ShareState
 from incus_actors.model.resources import NetworkPut
-from incus_actors.model.shares import ShareState
 from incus_actors.state.transactions import networks as transactions
 from incus_actors.tasks import spawn
 

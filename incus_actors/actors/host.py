@@ -42,7 +42,7 @@ from incus_actors.drivers.storage.specs import PoolSpec, VolumeSpec
 from incus_actors.errors import ApiError, BadRequestError, ConflictError, NotFoundError, UnavailableError
 from incus_actors.model.caller import Caller
 from incus_actors.model.lifecycle import Lifecycle
-from incus_actors.model.phases import ShareState
+from incus_actors.model.phases import OF_VERB, Phase
 from incus_actors.model.transaction import Guard, Outcome, Transaction
 from incus_actors.state.database import Database
 from incus_actors.state.queries import instances as queries
@@ -288,8 +288,7 @@ class Host(Struct, dict=True):
         database, own = self.database(), self.member_id()
         rows = network_queries.networks(database, owner_id(database, project, "networks"))
         return {
-            row.name: NetworkFacts(row.name, row.type, row.config_on(own), row.state is ShareState.CREATED)
-            for row in rows
+            row.name: NetworkFacts(row.name, row.type, row.config_on(own), row.state is Phase.CREATED) for row in rows
         }
 
     def networks_project(self, project: str) -> str:
@@ -413,3 +412,9 @@ def check_free(present: bool, what: str) -> None:
     """Raise BadRequestError `Instance is busy running a "stop" operation`."""
     if present:
         raise BadRequestError(f'Instance is busy running a "{what}" operation')
+
+
+def check_usable(phase: Phase | None) -> None:
+    """Raise the same for an instance, or its snapshot, that a plan keeps in a phase."""
+    for verb, kept in OF_VERB.items():
+        check_free(phase is kept, verb)

@@ -15,7 +15,7 @@ from incus_actors.domain.instances import is_root_disk
 from incus_actors.domain.leases.leases import TARGETS
 from incus_actors.errors import ForbiddenError, MemberError
 from incus_actors.model import config_keys
-from incus_actors.model.config_values import is_true
+from incus_actors.model.config_values import has_own, is_true
 from incus_actors.model.network_values import items, parse_network
 
 with lazy.imports():
@@ -236,7 +236,7 @@ def _nic_problem(project: Config, device: Mapping[str, str]) -> str:
 
 def _address_problem(name: str, project: Config, device: Mapping[str, str]) -> str:
     """On a network that others share an address counts as taken by every instance with the profile, which nobody has asked them about."""
-    own = name != "default" and is_true(project.get("features.networks"))
+    own = name != "default" and has_own(name, project, "networks")
     if device.get("type") != "nic" or (own and device.get("network")):
         return ""
     given = next((key for key in nic_conflicts.ADDRESS_KEYS if device.get(key, "none") not in ("", "none")), "")

@@ -9,7 +9,7 @@ from __future__ import annotations
 import ipaddress
 import itertools
 import re
-from collections.abc import Callable
+from collections.abc import Callable, Mapping
 from typing import Final
 
 from incus_actors.model import architectures, network_values
@@ -399,3 +399,8 @@ RULES: Final[dict[str, Rule]] = {
     "uuid": _uuid,
     "yaml_map": _yaml_map,
 }
+
+
+def has_own(project: str, config: Mapping[str, str], feature: str) -> bool:
+    """Return whether a project has objects of its own of this kind ("images", "profiles", "networks" …); else it uses those of "default"."""
+    return project == "default" or is_true(config.get(f"features.{feature}"))

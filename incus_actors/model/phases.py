@@ -1,7 +1,7 @@
-"""What a storage pool or a network is on each member: a share, in one of these states.
+"""The states of whatever is made in steps: pools and networks with their share on each member, instances, volumes and snapshots.
 
-Owns the numbers of `storage_pools`, `storage_pools_nodes`, `networks` and `networks_nodes`; docs/plans.md says how
-plans set them and wait for them.
+Owns the numbers of `storage_pools`, `storage_pools_nodes`, `networks` and `networks_nodes`; the others have their phase from their plan
+(docs/plans.md).
 """
 
 from __future__ import annotations
@@ -9,9 +9,9 @@ from __future__ import annotations
 from enum import IntEnum
 
 
-class ShareState(IntEnum):
-    """The first three are Incus'. The others are ours and tell a member what to do: make its share; remove it for good;
-    remove it and wait for another try."""
+class Phase(IntEnum):
+    """The first three are Incus'. The others are ours and tell a member what to do: make it; remove it for good;
+    remove it and wait for another try; give it another name; give it other files."""
 
     PENDING = 0
     CREATED = 1
@@ -19,6 +19,8 @@ class ShareState(IntEnum):
     CREATING = 3
     DELETING = 4
     UNDOING = 5
+    RENAMING = 6
+    REBUILDING = 7
 
     @property
     def label(self) -> str:
@@ -26,4 +28,6 @@ class ShareState(IntEnum):
         return _LABELS.get(self, self.name.capitalize())
 
 
-_LABELS = {ShareState.CREATING: "Pending", ShareState.DELETING: "Pending", ShareState.UNDOING: "Errored"}
+_LABELS = {Phase.CREATING: "Pending", Phase.DELETING: "Pending", Phase.UNDOING: "Errored"}
+#: The phase in which a plan of this sort ("instance.create") keeps its object; it can't be used meanwhile
+OF_VERB = {"create": Phase.CREATING, "delete": Phase.DELETING, "rename": Phase.RENAMING, "rebuild": Phase.REBUILDING}

@@ -34,7 +34,7 @@ if TYPE_CHECKING:
     from incus_actors.state.database import Database
 
 #: "leaving": told to shut down, and its instances go to others, who fetch them; all is served until "stopping".
-Phase = Literal["starting", "ready", "leaving", "stopping"]
+DaemonPhase = Literal["starting", "ready", "leaving", "stopping"]
 
 
 class Gateway(Struct):
@@ -60,7 +60,7 @@ class Gateway(Struct):
     actor_tree: Callable[[], list[Any]] = list
     role_journal: Callable[[], list[dict[str, Any]]] = list
     lane_counters: Callable[[], dict[str, dict[str, int]]] = dict
-    phase: Phase = "starting"
+    phase: DaemonPhase = "starting"
     trust: TrustRefresh = field(default_factory=TrustRefresh)
     web: Web = field(default_factory=lambda: lazy.built(Web))  #: the way to other servers
     hooks: Hooks | None = None  #: scripts that are asked before something happens

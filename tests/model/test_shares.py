@@ -2,8 +2,8 @@
 
 from __future__ import annotations
 
-from incus_actors.model.phases import ShareState
+from incus_actors.model.phases import Phase
 
 
 def test_clients_only_hear_words_that_they_know():
-    assert [state.label for state in ShareState] == ["Pending", "Created", "Errored", "Pending", "Pending", "Errored"]
+    assert [state.label for state in Phase] == ["Pending", "Created", "Errored", "Pending", "Pending", "Errored"]

@@ -12,7 +12,7 @@ from instance_kit import until
 from service_kit import ServiceKit, running_services, wait_for_members
 
 from incus_actors.errors import ApiError
-from incus_actors.model.phases import ShareState
+from incus_actors.model.phases import Phase
 from incus_actors.model.resources import NetworksPost, PoolsPost
 from incus_actors.services.server.plans import unfinished
 from incus_actors.state import schema
@@ -45,7 +45,7 @@ async def test_a_creation_that_fails_after_a_crash_is_undone(two: ServiceKit, su
     else:
         rows, command = storage.pools, two.services.storage.create(PoolsPost(name="n1", driver="dir"))
 
-    def shares() -> dict[int, ShareState]:
+    def shares() -> dict[int, Phase]:
         return {member: state for row in rows(two.database) for member, state in row.members.items()}
 
     async def ask() -> None:
@@ -53,19 +53,19 @@ async def test_a_creation_that_fails_after_a_crash_is_undone(two: ServiceKit, su
             await command
 
     asked = spawn(ask(), name="create")
-    await until(lambda: shares() == {1: ShareState.CREATED, 2: ShareState.CREATING})
+    await until(lambda: shares() == {1: Phase.CREATED, 2: Phase.CREATING})
     assert (unfinished(two.database)[0]["kind"], unfinished(two.database)[0]["id"]) == (f"{subject}.create", 1)
     await two.actors.stop_child(two.plans.name)
     await asked
 
     (row,) = rows(two.database)
     if subject == "network":
-        failed = network_transactions.failed(row.id, row.name, 2, ShareState.CREATING, "no such bridge")
+        failed = network_transactions.failed(row.id, row.name, 2, Phase.CREATING, "no such bridge")
     else:
-        failed = pool_transactions.pool_failed(row.id, row.name, 2, ShareState.CREATING, "no such disk")
+        failed = pool_transactions.pool_failed(row.id, row.name, 2, Phase.CREATING, "no such disk")
     assert (await two.consensus.propose(failed)).applied
     await two.actors.start_child(two.plans)
-    await until(lambda: shares() == {2: ShareState.DELETING})  # ours is gone, and node2 is told
+    await until(lambda: shares() == {2: Phase.DELETING})  # ours is gone, and node2 is told
 
 
 def test_plans_of_members_end_before_the_schema_has_those_of_pools() -> None:

@@ -117,7 +117,7 @@ class EvacuationActor(Actor):
             await self._host.certain()
             record = self._host.record(wish.instance_id)
         if record.phase:
-            raise BadRequestError(f'Instance is busy: "{record.phase}"')
+            raise BadRequestError(f'Instance is busy: "{record.phase.name.lower()}"')
         match wish.way:
             case Way.STOP | Way.KILL | Way.SAVE:
                 await self._stop(record, wish.way)

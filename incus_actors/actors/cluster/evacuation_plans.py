@@ -36,6 +36,7 @@ from incus_actors.domain.members import MemberState
 from incus_actors.domain.placement import Candidate
 from incus_actors.domain.project_rules import allowed_groups, restricted
 from incus_actors.errors import ApiError, MemberError, NotFoundError
+from incus_actors.model.phases import Phase
 from incus_actors.model.transaction import Transaction
 from incus_actors.state.queries import cluster, leases, projects
 from incus_actors.state.queries import instances as queries
@@ -121,7 +122,7 @@ class EvacuationPlans:
                 await self._ask(work, record, Way.START)
             return
         record = await self._made(work, record)
-        if record.phase == "creating":
+        if record.phase is Phase.CREATING:
             return
         one = evacuee(self._host, record)
         way = way_out(one, work.details.get("mode", ""))
@@ -153,7 +154,7 @@ class EvacuationPlans:
         """Return an instance when it has been made, or as it still is after TRIES: an archive may come for hours. Nobody waits at a door for that.
         Raises NotFoundError if it has come to nothing."""
         for _ in range(TRIES):
-            if record.phase != "creating" or not self.is_ours(work):
+            if record.phase is not Phase.CREATING or not self.is_ours(work):
                 break
             await asyncio.sleep(AGAIN_S)
             found = queries.by_id(self._host.database(), record.id)

@@ -21,6 +21,7 @@ from incus_actors.drivers.base import DriverError
 from incus_actors.drivers.storage.sizes import disk_usage
 from incus_actors.drivers.storage.specs import PoolSpec, VolumeSpec
 from incus_actors.errors import ApiError, BadRequestError, MemberError, NotFoundError
+from incus_actors.model.phases import Phase
 from incus_actors.state.queries import instances as instance_queries
 from incus_actors.state.queries import projects as project_queries
 from incus_actors.state.queries import volumes as queries
@@ -56,7 +57,7 @@ def _row(host: Host, project: str, device: Mapping[str, str]) -> VolumeRow:
     found = queries.volumes(
         database, pool_id=pool_id, project_ids=[project_id], type_="custom", name=name, node_id=host.member_id()
     )
-    if not found or found[0].phase.startswith(("creating", "deleting")):
+    if not found or found[0].phase in (Phase.CREATING, Phase.DELETING):
         raise BadRequestError("Failed loading custom volume: Storage volume not found")
     if found[0].id in host.leaving_volumes:
         raise BadRequestError("Failed loading custom volume: It is being moved")

@@ -13,7 +13,7 @@ from typing import Any
 
 from msgspec.structs import replace
 
-from incus_actors.actors.host import STORAGE_PATH, Host, check_free, source_of
+from incus_actors.actors.host import STORAGE_PATH, Host, check_free, check_usable, source_of
 from incus_actors.actors.instances import disks, idmaps, nics
 from incus_actors.actors.instances.allowed import Autorestarts, check_allowed, held_keys
 from incus_actors.actors.instances.clean_stop import CleanStop
@@ -47,6 +47,7 @@ from incus_actors.domain.instance_config import SAVED, is_true
 from incus_actors.drivers.base import ExitNotice, InstanceSpec, RunStatus
 from incus_actors.errors import ApiError, BadRequestError, ConflictError, NotFoundError
 from incus_actors.model.caller import Caller
+from incus_actors.model.phases import Phase
 from incus_actors.state.queries import plans as plan_queries
 from incus_actors.state.queries.instances import InstanceRecord
 from incus_actors.state.transactions import instances as transactions
@@ -55,9 +56,6 @@ _log = logging.getLogger(__name__)
 
 RECORD_S = 1.0  #: between two attempts to record what it has become
 _POWER = "volatile.last_state.power"
-
-
-_WORK = {"creating": "create", "deleting": "delete", "renaming": "rename", "rebuilding": "rebuild"}
 
 
 class InstanceActor(Actor):
@@ -147,8 +145,7 @@ class InstanceActor(Actor):
     def _ready(self) -> InstanceRecord:
         """Return the record. Raises NotFoundError, BadRequestError while it is half made or half removed."""
         record = self._host.record(self._id)
-        if record.phase:
-            check_free(True, _WORK.get(record.phase, record.phase))
+        check_usable(record.phase)
         return record
 
     def _tell_all(
@@ -439,7 +436,7 @@ class InstanceActor(Actor):
 
     async def _delete(self, caller: Caller | None) -> None:
         record = self._host.record(self._id)
-        if record.phase == "creating":
+        if record.phase is Phase.CREATING:
             check_free(True, "create")
         if is_true(record.expanded_config.get("security.protection.delete")):
             raise BadRequestError("Instance is protected")

@@ -35,6 +35,7 @@ from incus_actors.drivers.lxc.nics import nics_of
 from incus_actors.drivers.networks import announcements
 from incus_actors.drivers.networks.dnsmasq import Lease
 from incus_actors.errors import ApiError, BadRequestError, UnavailableError
+from incus_actors.model.phases import Phase
 from incus_actors.model.transaction import Guard, Transaction
 from incus_actors.state.queries import instances as queries
 from incus_actors.state.queries import networks as network_queries
@@ -211,7 +212,7 @@ async def _check_conflicts(host: Host, record: InstanceRecord, stages: Mapping[s
         _with_hwaddrs(other) if confined and other.project != record.project else other.expanded_devices
         for other in found
         if other is not None
-        and other.phase != "deleting"
+        and other.phase is not Phase.DELETING
         and _counts(host, record, other, starts="start" in stages.values(), confined=confined)
     ]
     networks = {row.name: NetworkFacts(row.name, row.type, row.config_on(host.member_id())) for row in rows}

@@ -13,7 +13,7 @@ from typing import Final
 from msgspec import Struct
 from msgspec.structs import replace
 
-from incus_actors.actors.host import INSTANCES_PATH, STORAGE_PATH, Host, check_free
+from incus_actors.actors.host import INSTANCES_PATH, STORAGE_PATH, Host, check_free, check_usable
 from incus_actors.actors.instances.messages import ActorFor, AwaitStop, Resume, Settle, Stop
 from incus_actors.actors.plans.kinds import Kind, Step, Work
 from incus_actors.actors.runtime.ref import AskError
@@ -78,7 +78,7 @@ def check_no_plan(host: Host, instance_id: int) -> None:
 def check_idle(host: Host, record: InstanceRecord) -> None:
     """Raise BadRequestError likewise, and also while the instance is being made or removed."""
     check_no_plan(host, record.id)
-    check_free(bool(record.phase), record.phase)
+    check_usable(record.phase)
 
 
 class SnapshotPlans:

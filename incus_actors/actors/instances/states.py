@@ -27,6 +27,7 @@ from incus_actors.errors import UNREADABLE, ApiError
 from incus_actors.model.config_values import is_true
 from incus_actors.model.instances import ZERO_TIME, InstanceCpu, InstanceMemory, InstanceState
 from incus_actors.model.network_values import parse_address, subnet_of
+from incus_actors.model.phases import Phase
 from incus_actors.state.queries import instances as queries
 from incus_actors.state.queries.instances import InstanceRecord
 from incus_actors.tasks import let_others
@@ -102,7 +103,7 @@ async def read_states(host: Host, records: Sequence[InstanceRecord], *, within_s
 
 def shown_status(host: Host, record: InstanceRecord) -> RunStatus:
     """Return the status that users see: an instance that is half removed is an error, not a stopped one."""
-    if record.phase == "deleting":
+    if record.phase is Phase.DELETING:
         return RunStatus.ERROR
     if record.phase:
         return RunStatus.STOPPED

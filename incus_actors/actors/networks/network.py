@@ -24,7 +24,7 @@ from incus_actors.domain.networks.acls import KEY
 from incus_actors.drivers.base import DriverError
 from incus_actors.drivers.networks.bridge import NetworkDriver, NetworkSpec
 from incus_actors.errors import UNREADABLE, ApiError, ConflictError, MemberError, UnavailableError
-from incus_actors.model.phases import ShareState
+from incus_actors.model.phases import Phase
 from incus_actors.model.transaction import Transaction
 from incus_actors.state.queries import acls as acl_queries
 from incus_actors.state.queries import forwards as forward_queries
@@ -52,7 +52,7 @@ SERVE_S: Final = 30.0
 Report = Callable[[dict[str, str]], Coroutine[Any, Any, None]]
 
 #: Those that are here, or are to be.
-_STAYING = frozenset({ShareState.CREATED, ShareState.CREATING, ShareState.ERRORED})
+_STAYING = frozenset({Phase.CREATED, Phase.CREATING, Phase.ERRORED})
 _TOPICS = frozenset({"networks", "instances", "profiles", "projects"})
 
 
@@ -185,19 +185,19 @@ class NetworkActor(Actor):
 
     async def _converge_one(self, row: NetworkRow, own: int, instances: list[InstanceRecord]) -> None:
         match row.members.get(own):
-            case ShareState.CREATED:
+            case Phase.CREATED:
                 spec = self._spec(row, instances)
                 if self._rollback.refuses(spec):
                     await self._commit(self._rollback.undoing(row))  # applied, it wakes us again
                     return
                 await self._keep(spec)
-            case ShareState.CREATING:
+            case Phase.CREATING:
                 await self._make(row, self._spec(row, instances))
-            case ShareState.DELETING:
-                await self._unmake(row, ShareState.DELETING, transactions.removed(row.id, own))
-            case ShareState.UNDOING:
-                await self._unmake(row, ShareState.UNDOING, transactions.undone(row.id, own))
-            case ShareState.PENDING:
+            case Phase.DELETING:
+                await self._unmake(row, Phase.DELETING, transactions.removed(row.id, own))
+            case Phase.UNDOING:
+                await self._unmake(row, Phase.UNDOING, transactions.undone(row.id, own))
+            case Phase.PENDING:
                 await self._prepare()
             case _:  # what an errored one left is removed by the next try, or by the deletion
                 return
@@ -297,11 +297,11 @@ class NetworkActor(Actor):
         except (ApiError, OSError) as error:
             _log.error("network %s can't be made: %s", row.name, error)
             await self._remove_carefully(row.name)
-            await self._commit(transactions.failed(row.id, row.name, own, ShareState.CREATING, str(error)))
+            await self._commit(transactions.failed(row.id, row.name, own, Phase.CREATING, str(error)))
             return
         await self._commit(transactions.made(row.id, own))
 
-    async def _unmake(self, row: NetworkRow, state: ShareState, after: Transaction) -> None:
+    async def _unmake(self, row: NetworkRow, state: Phase, after: Transaction) -> None:
         try:
             await self._remove(row.name)
         except (ApiError, OSError) as error:
@@ -336,7 +336,7 @@ class NetworkActor(Actor):
         await self._host.consensus().read_barrier(timeout_s=BARRIER_S)
         async with self._working:
             row = queries.network(self._host.database(), name)
-            if row is None or row.members.get(self._host.member_id()) is not ShareState.CREATED:
+            if row is None or row.members.get(self._host.member_id()) is not Phase.CREATED:
                 return
             await self._ensure_row(row, await self._instances())
         self._wake_to_tell()
@@ -360,7 +360,7 @@ class NetworkActor(Actor):
             for row in rows:
                 if not nics_on(row.name, record) and row.type == "bridge":
                     continue
-                if row.members.get(self._host.member_id()) is not ShareState.CREATED:
+                if row.members.get(self._host.member_id()) is not Phase.CREATED:
                     raise DriverError(f'Network "{row.name}" unavailable on this server')
                 await self._ensure_row(row, instances)
         self._wake_to_tell()

@@ -29,6 +29,7 @@ from incus_actors.drivers.storage import backup_files
 from incus_actors.drivers.storage.pool_threads import on_pool
 from incus_actors.drivers.storage.specs import VolumeSpec
 from incus_actors.errors import NotFoundError
+from incus_actors.model.phases import Phase
 from incus_actors.model.transaction import Transaction
 from incus_actors.state.queries import volumes as queries
 from incus_actors.state.queries.volumes import SnapshotRow, VolumeRow
@@ -55,7 +56,7 @@ async def finish_leftovers(host: Host, plans: Plans, project_id: int, name: str)
     """Return when no instance of this name leaves a volume on this member any more: one may have moved away a moment ago, and its old
     volume is still being removed. Raises ApiError."""
     for row in queries.volumes(host.database(), project_ids=[project_id], name=name, node_id=host.member_id()):
-        if row.phase == "deleting" and row.type in ("container", "virtual-machine"):
+        if row.phase is Phase.DELETING and row.type in ("container", "virtual-machine"):
             await plans.finish("volume", row.id)
 
 

@@ -22,7 +22,7 @@ from msgspec import Struct
 from incus_actors.durable import sync_directory
 from incus_actors.security import certificates
 
-Phase = Literal["none", "switching", "confirming", "rejoining"]
+JoinPhase = Literal["none", "switching", "confirming", "rejoining"]
 
 
 class JoinJournal(Struct, frozen=True):
@@ -38,7 +38,7 @@ class JoinJournal(Struct, frozen=True):
     def _database(self) -> Path:
         return self.directory / "database"
 
-    def phase(self) -> Phase:
+    def phase(self) -> JoinPhase:
         """Return how far a join has come that did not end."""
         try:
             phase = json.loads(self._file.read_text()).get("phase")
@@ -47,7 +47,7 @@ class JoinJournal(Struct, frozen=True):
         except (ValueError, AttributeError):  # replaced in one step, so this is somebody's hand: don't go on from it
             return "switching"
         if phase in ("confirming", "rejoining"):
-            found: Phase = phase
+            found: JoinPhase = phase
             return found
         return "switching"
 
@@ -87,7 +87,7 @@ class JoinJournal(Struct, frozen=True):
         return sorted(self.directory.glob("database.old-*"))
 
 
-def recover(directory: Path) -> Phase:
+def recover(directory: Path) -> JoinPhase:
     """Call before the database is opened: undo a join that was killed before it could have been confirmed.
 
     Returns "switching" if it undid one (this is a standalone server again), "confirming" if JoinService.resume()

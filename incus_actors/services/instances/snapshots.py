@@ -13,7 +13,7 @@ from functools import partial
 from typing import TYPE_CHECKING
 
 from incus_actors import lazy
-from incus_actors.actors.host import Host, check_free, source_of
+from incus_actors.actors.host import Host, check_usable, source_of
 from incus_actors.actors.instances import disks
 from incus_actors.actors.plans.plans import Plans, busy
 from incus_actors.actors.runtime.ref import AskError
@@ -28,6 +28,7 @@ from incus_actors.drivers.storage.base import is_reserved
 from incus_actors.errors import ApiError, BadRequestError, ConflictError, MemberError, NotFoundError
 from incus_actors.model.caller import Caller
 from incus_actors.model.instances import ZERO_TIME, InstanceSnapshot, InstanceSnapshotPut, InstanceSnapshotsPost
+from incus_actors.model.phases import Phase
 from incus_actors.model.transaction import Transaction, joined
 from incus_actors.services.projects import guard as project_guard
 from incus_actors.services.storage.schedule import Kept
@@ -236,7 +237,7 @@ class InstanceSnapshotService:
     async def delete_row(self, record: InstanceRecord, found: InstanceSnapshotRow) -> None:
         """Remove files and rows of a snapshot of this member. Raises ApiError."""
         snapshot_plans.check_no_plan(self._host, record.id)
-        if found.phase == "deleting":
+        if found.phase is Phase.DELETING:
             await self._plans.finish("instance_snapshot", found.id)
             return
         volumes = attached_snapshots.to_delete(self._host, record, found)
@@ -304,7 +305,7 @@ class InstanceSnapshotService:
         found = self._row(record, restore.rpartition("/")[2])
         if stateful and not found.stateful:
             raise BadRequestError("Stateful snapshot restore requested but snapshot is stateless")
-        check_free(bool(record.phase or found.phase), record.phase or found.phase)
+        check_usable(record.phase or found.phase)
         details = {snapshot_plans.NAME: found.name, **({snapshot_plans.STATEFUL: "true"} if stateful else {})}
         details |= attached_snapshots.to_restore(self._host, record, found)
         with self._plans.new(snapshot_plans.RESTORE, record.id, details) as plan:

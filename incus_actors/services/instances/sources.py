@@ -10,7 +10,7 @@ from collections.abc import Mapping
 
 from msgspec import Struct
 
-from incus_actors.actors.host import Host, check_free
+from incus_actors.actors.host import Host, check_usable
 from incus_actors.domain.instances import is_copied_key
 from incus_actors.errors import BadRequestError, MemberError, NotFoundError
 from incus_actors.model.caller import Caller, check_may_use
@@ -127,7 +127,7 @@ def find_source(db: Reader, project: str, post: InstancesPost, caller: Caller | 
     record = queries.find(db, source.project or project, name)
     if record is None:
         raise queries.missing(db, source.project or project, name)
-    check_free(bool(record.phase), record.phase)
+    check_usable(record.phase)
     snapshots = [row for row in snapshot_queries.snapshots(db, [record.id]).get(record.id, []) if not row.phase]
     snapshot = next((row for row in snapshots if row.name == wanted), None)
     if wanted and snapshot is None:

@@ -30,7 +30,7 @@ from incus_actors.model.caller import Caller
 from incus_actors.model.config_keys import ConfigError, merged, without_empty
 from incus_actors.model.lifecycle import Lifecycle
 from incus_actors.model.network_values import Network
-from incus_actors.model.phases import ShareState
+from incus_actors.model.phases import Phase
 from incus_actors.model.resources import Network as ShownNetwork
 from incus_actors.model.resources import NetworkPut, NetworksPost
 from incus_actors.model.transaction import Transaction
@@ -219,7 +219,7 @@ class NetworkChanges:
         await interfaces.look()
         shared, local = network_keys.split(config)
         row = queries.network(self._database, post.name)
-        if row is not None and row.state is ShareState.CREATED:
+        if row is not None and row.state is Phase.CREATED:
             raise MemberError("The network is already created")
         if row is not None and post.type and kind != row.type:
             raise MemberError(
@@ -272,7 +272,7 @@ class NetworkChanges:
             row = self._networks.row(project, name)
             if expect is not None:
                 expect(editable(self._networks.shown(row, None if target is None else member_id)))
-            if row.state is not ShareState.CREATED and (target is None or not self._identity.clustered):
+            if row.state is not Phase.CREATED and (target is None or not self._identity.clustered):
                 raise BadRequestError("Cannot update network global config when not in created state")
             return await self._change(row, member_id, put, target=target, patch=patch)
 
@@ -304,7 +304,7 @@ class NetworkChanges:
         )
         await commit(self._consensus, _with_its_acls(transaction, wanted))
         after = queries.network_by_id(self._database, row.id)
-        if after is None or (wanted, local) == (row.config, old_local) or row.state is not ShareState.CREATED:
+        if after is None or (wanted, local) == (row.config, old_local) or row.state is not Phase.CREATED:
             return None
         return row, after
 
@@ -379,7 +379,7 @@ class NetworkChanges:
     async def delete(self, project: str, name: str, caller: Caller | None = None) -> None:
         """Delete a network on every member. Raises NotFoundError, BadRequestError (in use), MemberError."""
         row = self._networks.row(project, name)
-        await self._shares.check_present(id_ for id_, state in row.members.items() if state is not ShareState.PENDING)
+        await self._shares.check_present(id_ for id_, state in row.members.items() if state is not Phase.PENDING)
         refusals = {"in_use": BadRequestError("The network is currently in use"), "gone": NotFoundError(NOT_LOADED)}
         await self._plans.carry_out(DELETE, row.id, transactions.retire(row.id, name), refusals=refusals)
         self._tell("network-deleted", name, caller)

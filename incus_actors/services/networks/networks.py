@@ -11,7 +11,7 @@ from typing import Any, Final
 from incus_actors.domain.project_rules import network_allowed
 from incus_actors.errors import NotFoundError
 from incus_actors.identity import Identity
-from incus_actors.model.phases import ShareState
+from incus_actors.model.phases import Phase
 from incus_actors.model.resources import Network
 from incus_actors.services.networks import interfaces
 from incus_actors.services.projects.guard import config_of
@@ -111,7 +111,7 @@ class NetworkService:
         names = member_names(self._database)
         if member_id is None and not self._identity.clustered:
             member_id = self._identity.member_id
-            state: ShareState | None = row.state
+            state: Phase | None = row.state
         else:
             state = row.state if member_id is None else row.members.get(member_id)
         return Network(

@@ -19,7 +19,7 @@ from incus_actors.consensus.api import Consensus
 from incus_actors.consensus.commit import commit_if_current
 from incus_actors.errors import ApiError, MemberError
 from incus_actors.identity import Identity
-from incus_actors.model.phases import ShareState
+from incus_actors.model.phases import Phase
 from incus_actors.services.cluster.absence import Absence, peer_down, peer_failed
 from incus_actors.services.cluster.member_wait import MemberWait
 from incus_actors.services.networks.networks import NOT_LOADED
@@ -95,27 +95,25 @@ class NetworkShares:
     async def _made_everywhere(self, work: Work) -> None:
         """Return once every member has its share. Raises MemberError with the first reason why not."""
         try:
-            await self._until(work.subject_id, ShareState.CREATED)
+            await self._until(work.subject_id, Phase.CREATED)
         except MemberError:
-            if await self._take_back(work.subject_id) is not ShareState.CREATED:
+            if await self._take_back(work.subject_id) is not Phase.CREATED:
                 raise  # else the last member was only slow
 
-    async def _take_back(self, network_id: int) -> ShareState | None:
+    async def _take_back(self, network_id: int) -> Phase | None:
         """Tell the members to remove their shares, unless all have them, or were told; return the state of the network then."""
         row = queries.network_by_id(self._database, network_id)
-        if row is not None and not {ShareState.PENDING, ShareState.UNDOING, ShareState.DELETING} >= {
-            *row.members.values()
-        }:
+        if row is not None and not {Phase.PENDING, Phase.UNDOING, Phase.DELETING} >= {*row.members.values()}:
             await commit_if_current(self._consensus, transactions.undo(network_id))
             row = queries.network_by_id(self._database, network_id)
         return None if row is None else row.state
 
     async def _undone_everywhere(self, work: Work) -> None:
         """Have the shares taken back, and wait for those members that can be reached; another one does it when it is back."""
-        if await self._take_back(work.subject_id) is ShareState.CREATED:
+        if await self._take_back(work.subject_id) is Phase.CREATED:
             return
         try:
-            await self._until(work.subject_id, ShareState.PENDING)
+            await self._until(work.subject_id, Phase.PENDING)
         except ApiError as error:
             _log.warning("a failed creation of a network is not undone everywhere yet: %s", error)
 
@@ -123,16 +121,16 @@ class NetworkShares:
         """Return once no member has a share, and the network is gone. Raises MemberError."""
         await self._until(work.subject_id, None)
 
-    async def _until(self, network_id: int, wanted: ShareState | None) -> None:
+    async def _until(self, network_id: int, wanted: Phase | None) -> None:
         await self._members.until(lambda: self._missing(network_id, wanted))
 
-    def _missing(self, network_id: int, wanted: ShareState | None) -> list[int] | None:
+    def _missing(self, network_id: int, wanted: Phase | None) -> list[int] | None:
         """Return the members that are not in this state yet, None when all are (None, or gone after an undo: the rows
         are gone). Raises MemberError when a member has failed."""
         with self._database.snapshot() as moment:  # states and reasons of one moment: entries are applied meanwhile
             row = queries.network_by_id(moment, network_id)
         if row is None:
-            if wanted is ShareState.CREATED:
+            if wanted is Phase.CREATED:
                 raise MemberError(NOT_LOADED)
             return None
         missing = [id_ for id_, state in row.members.items() if state is not wanted]
@@ -146,10 +144,10 @@ class NetworkShares:
     def _check_failed(self, row: NetworkRow) -> None:
         """Our own reason goes before those of others; while we are at it, theirs wait."""
         own = self._identity.member_id
-        if row.members.get(own) is ShareState.CREATING:
+        if row.members.get(own) is Phase.CREATING:
             return
         for member_id, state in sorted(row.members.items(), key=lambda item: item[0] != own):
-            if state is ShareState.ERRORED:
+            if state is Phase.ERRORED:
                 reason = row.local.get(member_id, {}).get(transactions.ERROR_KEY, "Network is in an error state")
                 if member_id != self._identity.member_id:
                     raise peer_failed(self._address(member_id), reason)

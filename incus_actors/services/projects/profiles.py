@@ -29,7 +29,7 @@ from incus_actors.errors import BadRequestError, ForbiddenError, MemberError, No
 from incus_actors.model import config_keys
 from incus_actors.model.caller import Caller
 from incus_actors.model.lifecycle import Lifecycle
-from incus_actors.model.phases import ShareState
+from incus_actors.model.phases import Phase
 from incus_actors.model.resources import NamePost, Profile, ProfilePut, ProfilesPost
 from incus_actors.model.transaction import NOTHING, Guard, Transaction, joined
 from incus_actors.services.projects import guard as project_guard
@@ -39,7 +39,7 @@ from incus_actors.state.queries import instances as instance_queries
 from incus_actors.state.queries import networks as network_queries
 from incus_actors.state.queries import profiles as queries
 from incus_actors.state.queries.profiles import ProfileRow
-from incus_actors.state.queries.projects import DEFAULT_PROJECT, ProjectRow, owner_of
+from incus_actors.state.queries.projects import ProjectRow, owner_of
 from incus_actors.state.reader import Reader
 from incus_actors.state.transactions import profiles as transactions
 from incus_actors.state.transactions.instances import note_disk_sizes
@@ -226,9 +226,9 @@ class ProfileService:
             config_keys.validate_instance_config(config, profile=True)
         except config_keys.ConfigError as error:
             raise BadRequestError(str(error)) from None
-        project = owner.name if owner.has("networks") else DEFAULT_PROJECT
+        project = (owner_of(self._database, owner.name, "networks") or owner).name
         networks = {
-            row.name: NetworkFacts(row.name, row.type, row.config, row.state is ShareState.CREATED)
+            row.name: NetworkFacts(row.name, row.type, row.config, row.state is Phase.CREATED)
             for row in network_queries.networks(self._database)
             if row.project == project
         }

@@ -9,7 +9,7 @@ from __future__ import annotations
 from collections.abc import Iterator
 from typing import Any, Final
 
-from incus_actors.model.phases import ShareState
+from incus_actors.model.phases import Phase
 from incus_actors.state.database import Database
 from incus_actors.state.queries import plans as queries
 from incus_actors.state.queries.cluster import known_member
@@ -20,10 +20,10 @@ from incus_actors.state.transactions.storage import ERROR_KEY
 
 #: What a member still has to do about its share, and whether that takes back what was begun.
 _SHARES: Final = {
-    ShareState.CREATING: ("create", False),
-    ShareState.ERRORED: ("create", True),
-    ShareState.UNDOING: ("create", True),
-    ShareState.DELETING: ("delete", False),
+    Phase.CREATING: ("create", False),
+    Phase.ERRORED: ("create", True),
+    Phase.UNDOING: ("create", True),
+    Phase.DELETING: ("delete", False),
 }
 
 

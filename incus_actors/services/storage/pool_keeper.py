@@ -21,7 +21,7 @@ from incus_actors.consensus.commit import commit, commit_if_current
 from incus_actors.drivers.storage.specs import PoolSpec, Usage
 from incus_actors.errors import ApiError, MemberError
 from incus_actors.identity import Identity
-from incus_actors.model.phases import ShareState
+from incus_actors.model.phases import Phase
 from incus_actors.services.cluster.absence import peer_failed
 from incus_actors.services.cluster.member_wait import MemberWait
 from incus_actors.state.database import Database
@@ -136,26 +136,26 @@ class PoolKeeper:
         """Return the pools whose config isn't what the machine has; the first look only takes note."""
         changed = []
         for row in queries.pools(self._database):
-            if self._state(row) is ShareState.CREATED and row.state is ShareState.CREATED:
+            if self._state(row) is Phase.CREATED and row.state is Phase.CREATED:
                 config = visible(row.config_on(self._identity.member_id))
                 if self._known.setdefault(row.id, config) != config:
                     changed.append(row)
         return changed
 
-    def _state(self, row: PoolRow) -> ShareState | None:
+    def _state(self, row: PoolRow) -> Phase | None:
         return row.members.get(self._identity.member_id)
 
     def _marked(self) -> list[PoolRow]:
         """Return the pools of which this member has to make or remove its share."""
-        wanted = (ShareState.CREATING, ShareState.DELETING, ShareState.UNDOING)
+        wanted = (Phase.CREATING, Phase.DELETING, Phase.UNDOING)
         return [row for row in queries.pools(self._database) if self._state(row) in wanted]
 
     async def _catch_up(self) -> None:
         for row in self._marked():
             try:
-                if self._state(row) is ShareState.CREATING:
+                if self._state(row) is Phase.CREATING:
                     await self.make(row)
-                elif self._state(row) is ShareState.UNDOING:
+                elif self._state(row) is Phase.UNDOING:
                     await self._undo(row)
                 else:
                     await self._remove(row)
@@ -177,7 +177,7 @@ class PoolKeeper:
         """Make this member's share of every pool that the rows say it has (after a join). Raises ApiError."""
         async with self._working:
             for row in queries.pools(self._database):
-                if self._state(row) is ShareState.CREATED:
+                if self._state(row) is Phase.CREATED:
                     await self._make_now(row)
         await self._catch_up()
 
@@ -189,7 +189,7 @@ class PoolKeeper:
             current = self._current(row.id)
             if current is None or self._is_made(current):
                 return
-            if self._state(current) is ShareState.ERRORED:
+            if self._state(current) is Phase.ERRORED:
                 raise MemberError(self._reason(current, self._identity.member_id))
             try:
                 self._check_source(current)
@@ -210,15 +210,15 @@ class PoolKeeper:
     def _is_made(self, row: PoolRow) -> bool:
         """Return whether our share is there and recorded. When all shares are and the pool isn't, a member that had to
         make one has left: to record ours once more completes the pool."""
-        others_to_come = any(state is not ShareState.CREATED for state in row.members.values())
-        return self._state(row) is ShareState.CREATED and (row.state is ShareState.CREATED or others_to_come)
+        others_to_come = any(state is not Phase.CREATED for state in row.members.values())
+        return self._state(row) is Phase.CREATED and (row.state is Phase.CREATED or others_to_come)
 
     async def _make_now(self, row: PoolRow) -> None:
         member_id = self._identity.member_id
         made = await self._backend.create(self._spec(row))
         own = row.local.get(member_id, {})
         local = {key: made[key] for key in sorted(made) if key not in row.config}
-        if MADE in own or self._state(row) is not ShareState.CREATING:
+        if MADE in own or self._state(row) is not Phase.CREATING:
             kept = (MADE, GIVEN, transactions.LEFT_PREFIX)
             hidden = {key: value for key, value in own.items() if key.startswith(kept)}
         elif not self._identity.clustered:
@@ -226,7 +226,7 @@ class PoolKeeper:
         else:
             hidden = {MADE: "true", **{f"{GIVEN}{key}": value for key, value in visible(own).items()}}
         local = dict(sorted({**local, **hidden}.items()))
-        done = self._state(row) is ShareState.CREATED and row.state is ShareState.CREATED
+        done = self._state(row) is Phase.CREATED and row.state is Phase.CREATED
         made_here = transactions.pool_made(row.id, row.name, {member_id: local})
         if (not done or local != own) and not await commit_if_current(self._consensus, made_here):
             _log.info("storage pool %s is not wanted any more", row.name)  # its mark says what to do about it
@@ -235,7 +235,7 @@ class PoolKeeper:
         """Take our share back: the second phase failed elsewhere. Raises ApiError with the driver's reason."""
         async with self._working:
             current = self._current(row.id)
-            if current is None or self._state(current) is not ShareState.UNDOING:
+            if current is None or self._state(current) is not Phase.UNDOING:
                 return
             own = current.local.get(self._identity.member_id, {})
             given = {key.removeprefix(GIVEN): value for key, value in own.items() if key.startswith(GIVEN)}
@@ -252,7 +252,7 @@ class PoolKeeper:
     async def _remove(self, row: PoolRow) -> None:
         async with self._working:
             current = self._current(row.id)
-            if current is None or self._state(current) is not ShareState.DELETING:
+            if current is None or self._state(current) is not Phase.DELETING:
                 return
             try:
                 await self._backend.delete(self._spec(current))
@@ -265,7 +265,7 @@ class PoolKeeper:
 
     async def _note(self, row: PoolRow, reason: str) -> None:
         member_id = self._identity.member_id
-        state = row.members.get(member_id, ShareState.PENDING)
+        state = row.members.get(member_id, Phase.PENDING)
         failed = transactions.pool_failed(row.id, row.name, member_id, state, reason)
         if not await commit_if_current(self._consensus, failed):
             _log.info("storage pool %s is gone, or something else is to be done about it: %s", row.name, reason)
@@ -299,7 +299,7 @@ class PoolKeeper:
         row = self._current(pool_id)
         if row is not None:
             await self.make(row)
-        await self._until(pool_id, ShareState.CREATED)
+        await self._until(pool_id, Phase.CREATED)
 
     async def _undone_everywhere(self, work: Work) -> None:
         """Have every member take its share back, ours at once; return when all that answer in time have.
@@ -317,7 +317,7 @@ class PoolKeeper:
         try:
             if row is not None:
                 await (self._remove(row) if forget else self._undo(row))
-            await self._until(pool_id, None if forget else ShareState.PENDING)
+            await self._until(pool_id, None if forget else Phase.PENDING)
         except ApiError as error:
             _log.warning("storage pool %d is not undone on every member: %s", pool_id, error)
 
@@ -331,10 +331,10 @@ class PoolKeeper:
             await commit(self._consensus, transactions.forget_pool(pool_id))
         await self._until(pool_id, None)
 
-    async def _until(self, pool_id: int, wanted: ShareState | None) -> None:
+    async def _until(self, pool_id: int, wanted: Phase | None) -> None:
         await self._members.until(lambda: self._missing(pool_id, wanted))
 
-    def _missing(self, pool_id: int, wanted: ShareState | None) -> list[int] | None:
+    def _missing(self, pool_id: int, wanted: Phase | None) -> list[int] | None:
         """Return the members whose shares are not in this state yet, None when the whole pool is (None: when it is
         gone). Raises MemberError when a member has failed."""
         row = self._current(pool_id)
@@ -342,7 +342,7 @@ class PoolKeeper:
             if wanted is None:
                 return None
             raise MemberError("Storage pool not found")
-        failed = [id_ for id_, state in row.members.items() if state is ShareState.ERRORED]
+        failed = [id_ for id_, state in row.members.items() if state is Phase.ERRORED]
         if failed:
             reason = self._reason(row, failed[0])
             if failed[0] != self._identity.member_id:

@@ -21,7 +21,7 @@ from incus_actors.identity import Identity
 from incus_actors.model import config_keys
 from incus_actors.model.caller import Caller
 from incus_actors.model.lifecycle import Lifecycle
-from incus_actors.model.phases import ShareState
+from incus_actors.model.phases import Phase
 from incus_actors.model.resources import Amount, Pool, PoolPut, PoolResources, PoolsPost
 from incus_actors.model.transaction import NOTHING
 from incus_actors.services.cluster.absence import peer_down
@@ -111,7 +111,7 @@ class StoragePoolService:
             config = row.config_on(member_id)
         names = queries.member_names(self._database)
         uses = queries.pool_uses(self._database, row.id, row.name)
-        state: ShareState | None = row.state
+        state: Phase | None = row.state
         if member_id is not None and self._identity.clustered:
             state = row.members.get(member_id)
         return Pool(
@@ -191,7 +191,7 @@ class StoragePoolService:
             await self._plans.carry_out(CREATE, MADE, transaction, {UNDO: ALONE}, {"clustered": clustered})
         except DuplicateError:
             row = queries.pool(self._database, post.name)
-            if row is None or row.state is not ShareState.PENDING or row.driver != post.driver:
+            if row is None or row.state is not Phase.PENDING or row.driver != post.driver:
                 raise ConflictError("The storage pool already exists: The record already exists") from None
             await self._plans.carry_out(CREATE, row.id, NOTHING, {UNDO: ALONE})
 
@@ -229,7 +229,7 @@ class StoragePoolService:
         """
         shared, local = _split(config)
         row = queries.pool(self._database, post.name)
-        if row is not None and row.state is not ShareState.CREATED and row.driver != post.driver:
+        if row is not None and row.state is not Phase.CREATED and row.driver != post.driver:
             raise MemberError(
                 f'Requested storage pool driver "{post.driver}" doesn\'t match driver in existing database record'
                 f' "{row.driver}"'
@@ -237,7 +237,7 @@ class StoragePoolService:
         if row is None or not row.members:
             await self._create_at_once(post, shared, local)
             return
-        if row.state is ShareState.CREATED:
+        if row.state is Phase.CREATED:
             raise MemberError("The storage pool is already created")
         if local:
             raise MemberError(f'Config key "{min(local)}" is cluster member specific')
@@ -325,12 +325,12 @@ class StoragePoolService:
     async def _change_here(self, row: PoolRow, member_id: int, config: Config) -> None:
         """Grow or remount our share before it is recorded, so that what can't be is never recorded. Raises ApiError."""
         old = visible(row.config_on(member_id))
-        if member_id == self._identity.member_id and row.state is ShareState.CREATED and dict(config) != old:
+        if member_id == self._identity.member_id and row.state is Phase.CREATED and dict(config) != old:
             await self._keeper.change(row, config, old)
 
     def _check_state(self, row: PoolRow, target: str | None) -> None:
         """Raise an ApiError while a pool, or the share of it that is meant, isn't there to be changed."""
-        if not self._identity.clustered or row.state is ShareState.CREATED:
+        if not self._identity.clustered or row.state is Phase.CREATED:
             return
         if target is None:
             raise BadRequestError("Cannot update storage pool global config when not in created state")
@@ -401,7 +401,7 @@ def _url(pool: str, use: PoolUse, location: str) -> str:
 def _check_what_stays(row: PoolRow, member_id: int, local: Mapping[str, str]) -> None:
     """Raise MemberError if a member's own keys would change what a pool that is made can't."""
     old = row.local.get(member_id, {})
-    if old.get("source", "") != local.get("source", "") and row.state is not ShareState.PENDING:
+    if old.get("source", "") != local.get("source", "") and row.state is not Phase.PENDING:
         raise MemberError("Pool source cannot be changed when not in pending state")
-    if old.get("size") and not local.get("size") and row.members.get(member_id) is ShareState.CREATED:
+    if old.get("size") and not local.get("size") and row.members.get(member_id) is Phase.CREATED:
         raise MemberError("Pool cannot be shrunk")

@@ -18,6 +18,7 @@ from incus_actors.errors import BadRequestError, ConflictError, NotFoundError
 from incus_actors.model.caller import Caller
 from incus_actors.model.config_values import parse_expiry_s
 from incus_actors.model.instances import ZERO_TIME
+from incus_actors.model.phases import Phase
 from incus_actors.model.volumes import Snapshot, SnapshotPut, SnapshotsPost
 from incus_actors.services.projects import guard as project_guard
 from incus_actors.services.storage.volume_tools import NOT_FOUND, NOT_ON_MEMBER, VolumeAddress, VolumeTools, rfc3339
@@ -185,7 +186,7 @@ class VolumeSnapshotService:
     async def delete_row(self, row: VolumeRow, found: SnapshotRow) -> None:
         """Remove files and rows of a snapshot of this member. Raises ApiError."""
         tools = self._tools
-        if found.phase == "deleting":
+        if found.phase is Phase.DELETING:
             await tools.plans.finish("volume_snapshot", found.id)
             return
         with tools.plans.new("volume_snapshot.delete", found.id) as plan:

@@ -155,7 +155,7 @@ class VolumeTools:
     def check_idle(self, row: VolumeRow) -> None:
         """Raise BadRequestError while something is under way."""
         if row.phase:
-            raise BadRequestError(f'Storage volume "{row.name}" is busy ({row.phase})')
+            raise BadRequestError(f'Storage volume "{row.name}" is busy ({row.phase.name.lower()})')
 
     def member_id(self, name: str) -> int:
         """Return the id of a member by name. Raises NotFoundError."""

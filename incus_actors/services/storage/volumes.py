@@ -30,7 +30,7 @@ from incus_actors.drivers.storage.specs import Usage, VolumeSpec
 from incus_actors.errors import ApiError, BadRequestError, ConflictError, MemberError, NotFoundError
 from incus_actors.model import config_keys
 from incus_actors.model.caller import Caller, check_may_use
-from incus_actors.model.phases import ShareState
+from incus_actors.model.phases import Phase
 from incus_actors.model.transaction import NOTHING, Outcome, joined
 from incus_actors.model.volumes import Volume, VolumePost, VolumePut, VolumesPost, VolumeState
 from incus_actors.model.volumes import VolumeUsage as ShownUsage
@@ -150,7 +150,7 @@ class VolumeService:
         check_name(post.name)
         if post.content_type not in ("", *queries.CONTENT_NUMBERS):
             raise BadRequestError("Invalid volume content type name")
-        if self._tools.pool(pool).state is not ShareState.CREATED:
+        if self._tools.pool(pool).state is not Phase.CREATED:
             raise MemberError("Specified pool is not fully created")
 
     def check_free(self, pool: str, project: str, name: str) -> None:
@@ -348,7 +348,7 @@ class VolumeService:
         if row.type == "custom" and queries.uses(tools.host.database(), pool=row.pool).of(row):
             raise BadRequestError(IN_USE)
         await tools.ask(CheckPool(tools.spec(row).pool))
-        if row.phase == "deleting":
+        if row.phase is Phase.DELETING:
             await tools.plans.finish("volume", row.id)
         else:
             tools.check_idle(row)

@@ -12,6 +12,7 @@ from msgspec import Struct
 from incus_actors.domain.instance_config import HIDDEN_PREFIX
 from incus_actors.domain.instances import DEVICE_NAMES
 from incus_actors.model.instances import ZERO_TIME
+from incus_actors.model.phases import Phase
 from incus_actors.model.transaction import Value
 from incus_actors.state.queries import plans
 from incus_actors.state.queries.portions import portions as together
@@ -19,8 +20,8 @@ from incus_actors.state.reader import Reader, moment
 
 
 class InstanceSnapshotRow(Struct, frozen=True):
-    """One snapshot: what the instance itself was then (its profiles are those of now). `expires_at` "" for never; `phase`: ""
-    (fine) or what is being done to it."""
+    """One snapshot: what the instance itself was then (its profiles are those of now). `expires_at` "" for never; `phase`:
+    what is being done to it."""
 
     id: int
     instance_id: int
@@ -31,7 +32,7 @@ class InstanceSnapshotRow(Struct, frozen=True):
     stateful: bool
     config: Mapping[str, str]
     devices: Mapping[str, Mapping[str, str]]
-    phase: str
+    phase: Phase | None
 
 
 def snapshots(db: Reader, instance_ids: Collection[int], *, whole: bool = True) -> dict[int, list[InstanceSnapshotRow]]:
@@ -106,7 +107,7 @@ def _load(
                 stateful=bool(row[6]),
                 config=config.get(row[0], {}),
                 devices=own,
-                phase=phases.get(row[0], ""),
+                phase=phases.get(row[0]),
             )
         )
     return found

@@ -21,6 +21,7 @@ from incus_actors.domain.instances import (
 )
 from incus_actors.errors import NotFoundError
 from incus_actors.model.architectures import name_of
+from incus_actors.model.phases import Phase
 from incus_actors.model.transaction import Value
 from incus_actors.state.queries import plans
 from incus_actors.state.queries.portions import (
@@ -38,7 +39,7 @@ Devices = dict[str, dict[str, str]]
 
 
 class InstanceRecord(Struct, frozen=True, weakref=True):
-    """Everything the database knows of one instance. `phase`: "" (fine), "creating" or "deleting"."""
+    """Everything the database knows of one instance. `phase`: what keeps it from being used."""
 
     id: int
     name: str
@@ -58,7 +59,7 @@ class InstanceRecord(Struct, frozen=True, weakref=True):
     profiles: tuple[str, ...]
     expanded_config: Config
     expanded_devices: Devices
-    phase: str
+    phase: Phase | None
     layers: tuple[ProfileLayer, ...] = ()  #: what the profiles contribute, in order
 
 
@@ -303,7 +304,7 @@ def _load(db: Reader, where: str, params: tuple[Value, ...], keys: str = "") -> 
                 profiles=tuple(layer.name for layer in profiles),
                 expanded_config=expand_config(profiles, shown),
                 expanded_devices=expand_devices(profiles, own_devices),
-                phase=phases.get(instance_id, ""),
+                phase=phases.get(instance_id),
                 layers=tuple(profiles),
             )
         )

@@ -8,7 +8,7 @@ from __future__ import annotations
 from msgspec import Struct
 
 from incus_actors import lazy
-from incus_actors.model.phases import ShareState
+from incus_actors.model.phases import Phase
 from incus_actors.state.reader import Reader
 from incus_actors.state.transactions.networks import ADDRESSES_SQL, HIDDEN_PREFIX, Rows
 
@@ -23,11 +23,11 @@ class NetworkRow(Struct, frozen=True):
     name: str
     description: str
     type: str
-    state: ShareState
+    state: Phase
     project: str
     config: dict[str, str]
     local: dict[int, dict[str, str]]
-    members: dict[int, ShareState]
+    members: dict[int, Phase]
 
     def config_on(self, member_id: int) -> dict[str, str]:
         """Return the whole configuration as one member has it, sorted, without what only we use."""
@@ -44,9 +44,9 @@ def networks(db: Reader, project_id: int | None = None) -> list[NetworkRow]:
             shared.setdefault(row[0], {})[row[2]] = row[3]
         else:
             local.setdefault(row[0], {}).setdefault(row[1], {})[row[2]] = row[3]
-    members: dict[int, dict[int, ShareState]] = {}
+    members: dict[int, dict[int, Phase]] = {}
     for row in db.query("SELECT network_id, node_id, state FROM networks_nodes ORDER BY node_id"):
-        members.setdefault(row[0], {})[row[1]] = ShareState(row[2])
+        members.setdefault(row[0], {})[row[1]] = Phase(row[2])
     where, parameters = ("", ()) if project_id is None else (" WHERE n.project_id = ?", (project_id,))
     return [
         NetworkRow(
@@ -54,7 +54,7 @@ def networks(db: Reader, project_id: int | None = None) -> list[NetworkRow]:
             name=row[1],
             description=row[2],
             type=TYPE_NAMES.get(row[3], "bridge"),
-            state=ShareState(row[4]),
+            state=Phase(row[4]),
             project=row[5],
             config=shared.get(row[0], {}),
             local=local.get(row[0], {}),

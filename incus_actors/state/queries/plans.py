@@ -11,6 +11,7 @@ from typing import Final
 
 from msgspec import Struct
 
+from incus_actors.model.phases import OF_VERB, Phase
 from incus_actors.model.transaction import Value
 from incus_actors.state.reader import Reader, has_table, json_object
 from incus_actors.state.schema import current_version
@@ -20,8 +21,6 @@ SUBJECTS: Final = ("instance", "instance_snapshot", "volume", "volume_snapshot",
 _SINCE_SCHEMA: Final = {"storage_pool": 9, "network": 9}  #: the others came with the table
 #: The step of a plan that is over: its row only says, to the operation that waits for it, what came of it.
 ENDED: Final = "(ended)"
-#: The word for an object whose plan is of this sort ("instance.create"); it can't be used meanwhile.
-PHASES: Final = {"create": "creating", "delete": "deleting", "rename": "renaming", "rebuild": "rebuilding"}
 
 
 class PlanRow(Struct, frozen=True):
@@ -87,12 +86,12 @@ def about(db: Reader, subject: str, subject_id: int) -> PlanRow | None:
     return next(iter(_load(db, f"{subject}_id = ?", (subject_id,), subject)), None)
 
 
-def phases(db: Reader, subject: str) -> dict[int, str]:
-    """Return what is done to objects that can't be used meanwhile, by id: "creating", "deleting", "renaming"."""
+def phases(db: Reader, subject: str) -> dict[int, Phase]:
+    """Return what is done to objects that can't be used meanwhile, by id."""
     if not there(db):
         return {}
     rows = db.query(f"SELECT {subject}_id, kind FROM plans WHERE {subject}_id IS NOT NULL ORDER BY id")
-    found = {row[0]: PHASES.get(row[1].partition(".")[2], "") for row in rows}
+    found = {row[0]: OF_VERB.get(row[1].partition(".")[2]) for row in rows}
     return {subject_id: phase for subject_id, phase in found.items() if phase}
 
 

@@ -9,7 +9,7 @@ from typing import Literal
 
 from msgspec import Struct
 
-from incus_actors.model.config_values import is_true
+from incus_actors.model.config_values import has_own
 from incus_actors.state.reader import Reader, has_table
 
 DEFAULT_PROJECT = "default"
@@ -24,8 +24,8 @@ class ProjectRow(Struct, frozen=True):
     config: dict[str, str]
 
     def has(self, feature: str) -> bool:
-        """Return whether the project has objects of its own of this kind ("images", "profiles", "networks" …)."""
-        return self.name == DEFAULT_PROJECT or is_true(self.config.get(f"features.{feature}"))
+        """See model.config_values.has_own."""
+        return has_own(self.name, self.config, feature)
 
 
 class ProjectEntity(Struct, frozen=True):

@@ -10,7 +10,7 @@ from msgspec import Struct
 from incus_actors.domain.leases.leases import SHARED
 from incus_actors.domain.members import MemberState
 from incus_actors.model.config_values import is_true
-from incus_actors.model.phases import ShareState
+from incus_actors.model.phases import Phase
 from incus_actors.state.reader import Reader
 
 VOLUME_TYPES = {0: "container", 1: "image", 2: "custom", 3: "virtual-machine"}
@@ -23,10 +23,10 @@ class PoolRow(Struct, frozen=True):
     name: str
     driver: str
     description: str
-    state: ShareState
+    state: Phase
     config: dict[str, str]
     local: dict[int, dict[str, str]]
-    members: dict[int, ShareState]
+    members: dict[int, Phase]
 
     def config_on(self, member_id: int) -> dict[str, str]:
         """Return the whole configuration as one member has it, sorted."""
@@ -61,16 +61,16 @@ def pools(db: Reader) -> list[PoolRow]:
             shared.setdefault(row[0], {})[row[2]] = row[3]
         else:
             local.setdefault(row[0], {}).setdefault(row[1], {})[row[2]] = row[3]
-    members: dict[int, dict[int, ShareState]] = {}
+    members: dict[int, dict[int, Phase]] = {}
     for row in db.query("SELECT storage_pool_id, node_id, state FROM storage_pools_nodes ORDER BY node_id"):
-        members.setdefault(row[0], {})[row[1]] = ShareState(row[2])
+        members.setdefault(row[0], {})[row[1]] = Phase(row[2])
     return [
         PoolRow(
             id=row["id"],
             name=row["name"],
             driver=row["driver"],
             description=row["description"],
-            state=ShareState(row["state"]),
+            state=Phase(row["state"]),
             config=shared.get(row["id"], {}),
             local=local.get(row["id"], {}),
             members=members.get(row["id"], {}),

@@ -12,6 +12,7 @@ from msgspec import Struct, field
 
 from incus_actors.domain.instance_config import HIDDEN_PREFIX
 from incus_actors.model.instances import ZERO_TIME
+from incus_actors.model.phases import Phase
 from incus_actors.model.transaction import Value
 from incus_actors.state.queries import plans, projects
 from incus_actors.state.queries.portions import NOT_ITS_OWN_BUSINESS
@@ -25,7 +26,7 @@ CONTENT_NUMBERS = {name: number for number, name in CONTENT_NAMES.items()}
 
 
 class VolumeRow(Struct, frozen=True):
-    """One volume. `node_id` None: no certain member's. `phase`: "" or what its member is doing with it."""
+    """One volume. `node_id` None: no certain member's. `phase`: what its member is doing with it."""
 
     id: int
     name: str
@@ -41,7 +42,7 @@ class VolumeRow(Struct, frozen=True):
     description: str
     created_at: str
     config: Mapping[str, str]
-    phase: str
+    phase: Phase | None
 
     @property
     def shown_content(self) -> str:
@@ -59,7 +60,7 @@ class SnapshotRow(Struct, frozen=True):
     created_at: str
     expires_at: str
     config: Mapping[str, str]
-    phase: str
+    phase: Phase | None
 
 
 class BackupRow(Struct, frozen=True):
@@ -206,7 +207,7 @@ def _load(db: Reader, where: str, params: tuple[Value, ...], keys: str = "") -> 
             description=row["description"],
             created_at=row["creation_date"],
             config=_visible(config.get(row["id"], {})),
-            phase=phases.get(row["id"], ""),
+            phase=phases.get(row["id"]),
         )
         for row in rows
     ]
@@ -267,7 +268,7 @@ def _snapshots(db: Reader, where: str, ids: tuple[Value, ...], *, whole: bool = 
                 created_at=moment(row[4]) or ZERO_TIME,
                 expires_at=moment(row[5]),
                 config=_visible(own),
-                phase=phases.get(row[0], ""),
+                phase=phases.get(row[0]),
             )
         )
     return found

@@ -13,12 +13,12 @@ from msgspec import Struct
 from incus_actors.domain.members import MemberState
 from incus_actors.model.cluster import MemberConfigKey
 from incus_actors.model.config_keys import LOCAL_NETWORK_KEYS, LOCAL_POOL_KEYS
-from incus_actors.model.phases import ShareState
+from incus_actors.model.phases import Phase
 from incus_actors.model.transaction import Guard, Outcome, Statement, Transaction, Value
 
 CERTIFICATE_SERVER = 2  #: certificates.type
 TOKEN_JOIN = "join"  # noqa: S105 - a kind, not a secret
-POOL_CREATED = int(ShareState.CREATED)
+POOL_CREATED = int(Phase.CREATED)
 
 
 class TrustedServer(Struct, frozen=True):

@@ -8,10 +8,10 @@ from __future__ import annotations
 
 from collections.abc import Mapping
 
-from incus_actors.model.phases import ShareState
+from incus_actors.model.phases import Phase
 from incus_actors.model.transaction import Guard, Statement, Transaction, Value
 
-PENDING, CREATED, ERRORED, CREATING, DELETING, UNDOING = map(int, ShareState)
+PENDING, CREATED, ERRORED, CREATING, DELETING, UNDOING, *_ = map(int, Phase)
 #: A member's own key of a network: why it could not do its share. Never shown as config.
 ERROR_KEY = "volatile.actors.error"
 #: A key of all members: the network was made by one command, so a failure leaves no row.

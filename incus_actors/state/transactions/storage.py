@@ -7,10 +7,10 @@ from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
 
-from incus_actors.model.phases import ShareState
+from incus_actors.model.phases import Phase
 from incus_actors.model.transaction import Guard, Statement, Transaction, Value
 
-PENDING, CREATED, ERRORED, CREATING, DELETING, UNDOING = map(int, ShareState)
+PENDING, CREATED, ERRORED, CREATING, DELETING, UNDOING, *_ = map(int, Phase)
 #: A member's own key of a pool: why it could not make or remove its share. Never shown as config.
 ERROR_KEY = "volatile.actors.error"
 #: Before a member's own keys as they were given, from the time that its share was made: what undoing goes back to.

@@ -26,6 +26,7 @@ from incus_actors.domain.members import MemberState
 from incus_actors.errors import BadRequestError, ConflictError, MemberError
 from incus_actors.model.caller import Caller
 from incus_actors.model.cluster import ClusterMemberStatePost
+from incus_actors.model.phases import Phase
 from incus_actors.services.cluster.evacuation import EvacuationService
 from incus_actors.state.queries import plans as plan_queries
 from incus_actors.state.queries.instances import InstanceRecord, by_id
@@ -229,7 +230,8 @@ async def test_nobody_waits_behind_those_that_are_still_being_made(tmp_path, imp
         for name in ("a1", "a2", "v1"):
             await here.launch(1, name, start=name == "v1")
         slow = {
-            row[0]: "creating" for row in here.members[0].database.query("SELECT id FROM instances WHERE name < 'b'")
+            row[0]: Phase.CREATING
+            for row in here.members[0].database.query("SELECT id FROM instances WHERE name < 'b'")
         }
         monkeypatch.setattr(plan_queries, "phases", lambda *of: {**phases(*of), **({} if made.is_set() else slow)})
         evacuating = spawn(here.change(1, "evacuate"), name="evacuate")

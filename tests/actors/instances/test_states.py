@@ -37,7 +37,7 @@ def machine(devices: dict[str, dict[str, str]]) -> InstanceRecord:
         profiles=(),
         expanded_config={},
         expanded_devices=devices,
-        phase="",
+        phase=None,
     )
 
 

@@ -14,7 +14,7 @@ from incus_actors.errors import (
     MemberError,
     NotFoundError,
 )
-from incus_actors.model.phases import ShareState
+from incus_actors.model.phases import Phase
 from incus_actors.model.resources import NetworkPut
 from incus_actors.state.transactions import networks as transactions
 from incus_actors.tasks import spawn
@@ -111,7 +111,7 @@ async def test_our_own_failure_is_told_before_that_of_another_member(two):
     await pending(two)
     shares, seen = two.services.network_changes._shares, row(two)
     errors = {member: {transactions.ERROR_KEY: f"no {member}"} for member in (1, 2)}
-    creating, errored = ShareState.CREATING, ShareState.ERRORED
+    creating, errored = Phase.CREATING, Phase.ERRORED
     shares._check_failed(replace(seen, members={1: creating, 2: errored}, local=errors))  # ours is yet to come
     with pytest.raises(MemberError, match=r"^no 1$"):
         shares._check_failed(replace(seen, members={2: errored, 1: errored}, local=errors))

@@ -6,6 +6,7 @@ import pytest
 from msgspec.structs import replace
 from state_kit import NOW, ScratchState
 
+from incus_actors.model.phases import Phase
 from incus_actors.state.queries import instances as queries
 from incus_actors.state.queries import plans
 from incus_actors.state.transactions import instances as tx
@@ -58,7 +59,7 @@ def test_a_new_instance_is_marked_until_its_volume_is_there(state):
     outcome = state.run(plans_tx.begin(plan, tx.create(NEW)))
     assert outcome.rows[0] == ((1,),)
     found = record(state)
-    assert (found.phase, found.config) == ("creating", {"user.a": "1"})
+    assert (found.phase, found.config) == (Phase.CREATING, {"user.a": "1"})
     assert found.devices == {"n": {"type": "none"}, "root": {"path": "/", "pool": "local", "type": "disk"}}
     assert (found.profiles, found.created_at, found.architecture) == (("default",), NOW, "x86_64")
     assert queries.volume_pools(state.database, 1) == {("default", "c1"): "local"}
@@ -67,10 +68,10 @@ def test_a_new_instance_is_marked_until_its_volume_is_there(state):
     making = plans.by_claim(state.database, "claim")
     assert making is not None
     assert state.run(plans_tx.end(making)).applied
-    assert record(state).phase == ""
+    assert record(state).phase is None
     assert state.run(plans_tx.move(making, making)).label == plans_tx.LOST  # it is fine: nobody undoes it now
     assert state.run(plans_tx.begin(deletion)).applied
-    assert record(state).phase == "deleting"
+    assert record(state).phase is Phase.DELETING
 
 
 def test_what_a_new_instance_needs_is_guarded(state):

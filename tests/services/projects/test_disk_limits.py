@@ -1,5 +1,5 @@
 """What a tenant found about disks: none is larger than its project counts, in another pool, or half moved
-(docs/benchmarks/attack-2026-12-26-second.md)."""
+(docs/attacks/2026-12-26-second.md)."""
 
 from __future__ import annotations
 

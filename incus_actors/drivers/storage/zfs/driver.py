@@ -51,8 +51,9 @@ class ZfsStorage(ZfsPools):
         super().__init__(directory)
         self._generations = lazy.built(ZfsGenerations, self)
         self.generations: Generations | None = self._generations
-        self._read: list[str] = []  #: datasets, once for each reader
-        self._cloned: dict[asyncio.Event, str] = {}  #: the end of a reader → the snapshot of which he has a clone
+        self._read: dict[
+            asyncio.Event, str
+        ] = {}  #: the end of a reader → the snapshot that he sends, or has a clone of
         self._renamed: set[str] = set()  #: just now
 
     async def reconcile(self, pool: PoolSpec) -> list[str]:
@@ -136,10 +137,10 @@ class ZfsStorage(ZfsPools):
         await on_pool(self._remove_mountpoint, self.volume_path(volume))
 
     async def _after_readers(self, volume: VolumeSpec, goes: Callable[[str], bool]) -> None:
-        """Return when nobody has a clone of a snapshot that `goes`: ZFS would refuse, or unmount it under him. Raises DriverError."""
+        """Return when nobody reads a snapshot that `goes`: ZFS would refuse, or unmount it under him. Raises DriverError."""
         try:
             async with asyncio.timeout(READERS_S):
-                while over := next((event for event, name in self._cloned.items() if goes(name)), None):
+                while over := next((event for event, name in self._read.items() if goes(name)), None):
                     await over.wait()
         except TimeoutError:
             raise DriverError(f"Volume {volume.label} is being copied or backed up", remedy="end that first") from None
@@ -149,7 +150,8 @@ class ZfsStorage(ZfsPools):
         if await tools.exists(self.dataset(new)):
             raise DriverError(f'Volume "{new.name}" already exists in storage pool "{new.pool.name}"')
         dataset = self.dataset(volume)
-        if dataset in self._read:  # ZFS would unmount the clone under its reader, who might find an empty directory
+        # ZFS would unmount the clone under its reader, who might find an empty directory
+        if any(name.startswith(f"{dataset}@") for name in self._read.values()):
             raise DriverError(f"Volume {volume.label} is being copied or backed up", remedy="rename it afterwards")
         self._renamed.add(dataset)
         try:
@@ -228,7 +230,7 @@ class ZfsStorage(ZfsPools):
         if not tools.PART.fullmatch(snapshot):
             return  # it was never made
         name = f"{self.dataset(volume)}@{_SNAPSHOT}{snapshot}"
-        await self._after_readers(volume, lambda cloned: cloned == name)
+        await self._after_readers(volume, lambda read: read == name)
         if await tools.exists(name):
             await run("zfs", "destroy", name)
 
@@ -284,19 +286,16 @@ class ZfsStorage(ZfsPools):
     # --- streams --------------------------------------------------------------------------------------------
 
     @contextlib.asynccontextmanager
-    async def _frozen(self, volume: VolumeSpec, snapshot: str, *, cloned: bool = False) -> AsyncIterator[str]:
-        """Yield the full name of a snapshot: the one that is named, or one of this moment; `cloned`: it will have a clone."""
+    async def _frozen(self, volume: VolumeSpec, snapshot: str) -> AsyncIterator[str]:
+        """Yield the full name of a snapshot: the one that is named, or one of this moment."""
         dataset = self.dataset(volume)
         if dataset in self._renamed:
             raise DriverError(f"Volume {volume.label} is being renamed")
         name = f"{dataset}@{_SNAPSHOT}{snapshot}" if snapshot else f"{dataset}@{_SENDING}{uuid.uuid4().hex}"
         async with contextlib.AsyncExitStack() as afterwards:
-            self._read.append(dataset)
-            afterwards.callback(self._read.remove, dataset)
-            if cloned:
-                self._cloned[over := asyncio.Event()] = name
-                afterwards.callback(over.set)
-                afterwards.callback(self._cloned.pop, over)
+            self._read[over := asyncio.Event()] = name
+            afterwards.callback(over.set)
+            afterwards.callback(self._read.pop, over)
             if snapshot:
                 self._check_snapshot(snapshot)
                 yield name
@@ -308,7 +307,7 @@ class ZfsStorage(ZfsPools):
     @contextlib.asynccontextmanager
     async def readable(self, volume: VolumeSpec, snapshot: str) -> AsyncIterator[Path]:
         """Give a clone of a snapshot: the one that is named, or one of this moment."""
-        async with self._frozen(volume, snapshot, cloned=True) as name, self._working(volume.pool) as (work, path):
+        async with self._frozen(volume, snapshot) as name, self._working(volume.pool) as (work, path):
             await to_the_end(self._clone(name, work, path))
             yield path
 

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import contextlib
 import os
 from collections.abc import Iterator
 
@@ -49,6 +50,16 @@ async def test_what_takes_a_readers_snapshot_away_waits_for_him(driver, pool, mo
         await waiting
     assert not driver.has_volume(volume)
     assert await driver.snapshots(volume) == []
+
+
+async def test_and_for_who_sends_it(driver, pool, monkeypatch):
+    volume = custom(pool, "v")
+    await driver.create_volume(volume)
+    monkeypatch.setattr(zfs_driver, "READERS_S", 0)
+    async with contextlib.aclosing(driver.send(volume, "", ZFS)) as chunks:
+        await anext(chunks)
+        with pytest.raises(DriverError, match="is being copied or backed up"):
+            await driver.delete_volume(volume)
 
 
 async def test_a_move_is_ended_at_twice_of_what_the_volume_may_hold(driver, pool, tmp_path):

@@ -101,6 +101,7 @@ def world(incus_on: Callable[[LabMember], Any]) -> Iterator[World]:
 def test_it_moves_with_its_memory_its_disk_and_its_snapshots(world: World) -> None:
     incus, (_, other) = world.incus, world.places()
     incus("snapshot", "create", "v1", "s1")
+    incus("config", "device", "set", "v1", "root", "size=65MiB")  # of which its QEMU knows nothing
     incus("move", "v1", "--target", other.name, timeout=BOOT_S)
     assert world.inside("ls /dev/tpm0") == "/dev/tpm0\n"
     assert world.settled() is other

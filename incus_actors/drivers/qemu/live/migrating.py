@@ -27,6 +27,8 @@ from incus_actors.drivers.qemu.holding import ARRIVING, LEAVING, PAUSED, Holding
 from incus_actors.drivers.qemu.host import MachineHost
 from incus_actors.drivers.qemu.monitor import ask
 from incus_actors.drivers.qemu.running import RunningMachine
+from incus_actors.drivers.storage.base import DISK_FILE
+from incus_actors.drivers.storage.pool_threads import on_pool
 from incus_actors.errors import ApiError, BadRequestError
 
 with lazy.imports():
@@ -100,6 +102,7 @@ class Migrating(Holding):
     async def send(self, spec: InstanceSpec, sockets: Sockets) -> None:
         """See MovesLive."""
         transfer = Transfer(self._hypervisor, spec.disk_name)
+        await transfer.follow((await on_pool((spec.volume_dir / DISK_FILE).stat)).st_size)
         await transfer.mirror(sockets.disk)
         (self._run(spec) / LEAVING).write_text(_UNPLUGGED)
         await self._hypervisor.with_domain(spec.disk_name, vsock.unplug)

@@ -44,6 +44,12 @@ class Transfer:
 
     # --- the old place --------------------------------------------------------------------------------------
 
+    async def follow(self, size: int) -> None:
+        """Let QEMU know if the disk has grown to `size` since its start: it mirrors only to one of the same size."""
+        for node in await self._ask("query-named-block-nodes", {"flat": True}):
+            if node["node-name"] == ROOT_NODE and node["image"]["virtual-size"] < size:
+                await self._ask("block_resize", {"node-name": ROOT_NODE, "size": size})
+
     async def mirror(self, link: socket.socket) -> None:
         """Return when the other end has all of the disk. From then on each write waits until both have it."""
         await self._give("disk", link)

@@ -6,11 +6,13 @@ from __future__ import annotations
 import asyncio
 import errno
 import os
+from unittest import mock
 
 import pytest
 from instance_kit import chunks, ignore, machines, served
 
 from incus_actors.domain.instance_config import DISK_SIZE
+from incus_actors.drivers.storage.specs import Usage
 from incus_actors.errors import BadRequestError, ForbiddenError, MemberError, NotFoundError
 from incus_actors.model.caller import Caller
 from incus_actors.model.instances import (
@@ -270,3 +272,10 @@ async def test_what_fails_as_its_instance_goes_is_no_failure_of_the_server(machi
     monkeypatch.setattr(machine.instances.life, "patch", interrupted)
     async with served(machine) as api:
         assert (await api("PATCH", "/1.0/instances/c1", {}))[0] == status
+
+
+async def test_a_member_tells_of_its_pools_what_their_drivers_do(machine, monkeypatch):
+    """Of a pool in a file it told the size of the disk that this is on."""
+    monkeypatch.setattr(machine.storage, "pool_usage", mock.AsyncMock(return_value=Usage(1, 2)))
+    found = await machine.server.cases.members.state()
+    assert found.storage_pools["local"]["space"] == {"used": 1, "total": 2}

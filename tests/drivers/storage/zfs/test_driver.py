@@ -208,7 +208,7 @@ async def test_streams_carry_a_volume_with_its_snapshots(driver, pool, form):
             await receiver.receive("", sending)
             await receiver.keep()
 
-    with pytest.raises(DriverError, match=r"Disk quota exceeded|size is less than current used"):
+    with pytest.raises(MemberError, match=r"Disk quota exceeded|4 MiB are in it"):
         await copied_to_less()
     assert datasets(pool) == ["custom/default_v", "custom/default_w"]
     names = run("zfs", "list", "-H", "-t", "snapshot", "-o", "name")

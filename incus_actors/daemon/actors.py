@@ -63,6 +63,7 @@ from incus_actors.gateway.routing import Routing
 from incus_actors.gateway.volume_transfer import MemberVolumes
 from incus_actors.model.api_extensions import API_EXTENSIONS
 from incus_actors.services.cluster.members import offline_threshold_s
+from incus_actors.services.projects.guard import check_image
 from incus_actors.services.registry import Services
 from incus_actors.services.server.warnings import WarningKind, WarningService
 from incus_actors.services.storage.pool_keeper import PoolKeeper
@@ -116,7 +117,7 @@ def upper_actors(shared: Shared, host: Host, services: Services, pools: PoolKeep
         ChildSpec(LEADER_PATH, lambda: LeadershipActor(leader_tools)),
         ChildSpec(STORAGE_PATH, lambda: StorageActor(host)),
         ChildSpec(IMAGES_PATH, lambda: ImagesActor(host, fetcher)),
-        ChildSpec(DOWNLOADS_PATH, lambda: DownloadsActor(host, shared.remote_images)),
+        ChildSpec(DOWNLOADS_PATH, lambda: DownloadsActor(host, shared.remote_images, check_image)),
         ChildSpec(KEEPER_PATH, lambda: ImageKeeperActor(host, shared.remote_images)),
         ChildSpec(NETWORKS_PATH, lambda: NetworkActor(host, shared.networks, _warns_of_networks(shared, warnings))),
         ChildSpec(ARRIVALS_PATH, lambda: ArrivalsActor(host, volumes.departure, volumes.socket)),

@@ -1,4 +1,4 @@
-"""What the instances and volumes of a project may have together (docs/rest-api.md 12).
+"""What the instances, volumes and images of a project may have together (docs/rest-api.md 12).
 
 Owns the sums with Incus' texts (asked of a real 6.0.4), and what a change adds to them; services/projects/guard.py feeds them from the
 database. Pure. A limit counts what is configured, never what is used at the moment.
@@ -14,7 +14,7 @@ from msgspec import Struct
 from incus_actors.domain.disk_devices import state_bytes
 from incus_actors.domain.instances import root_disk
 from incus_actors.domain.leases.leases import AUTO, COPIES, COPY, MODE
-from incus_actors.domain.project_rules import VOLUME, Subject, disk_of
+from incus_actors.domain.project_rules import IMAGES, VOLUME, Subject, disk_of
 from incus_actors.errors import MemberError
 from incus_actors.model.config_values import number_or, parse_size
 
@@ -88,7 +88,7 @@ def growth(
 def check_new_limits(name: str, old: Config, new: Config, present: Iterable[Subject]) -> None:
     """Raise MemberError if a changed limit is below what the project has already."""
     everyone = list(present)
-    types = [subject.type for subject in everyone if subject.type != VOLUME]
+    types = [subject.type for subject in everyone if subject.type not in (VOLUME, IMAGES)]
     for key, kind in _COUNTS.items():
         limit = _changed(key, old, new)
         if limit and types.count(kind) > int(limit):
@@ -123,8 +123,8 @@ def _changed(key: str, old: Config, new: Config) -> str:
     return "" if old.get(key) == new.get(key) else new.get(key, "")
 
 
-def disk_limit(project: Config, pool: str) -> int | None:
-    """Return how many bytes a project's volumes may have in a pool, None if there is no limit. Raises ValueError."""
+def disk_limit(project: Config, pool: str = "") -> int | None:
+    """Return how many bytes a project's volumes may have in a pool ("": anywhere), None if there is no limit. Raises ValueError."""
     return min(
         (_parsed(key, project[key]) for key in ("limits.disk", POOL_LIMIT + pool) if project.get(key)), default=None
     )
@@ -160,7 +160,7 @@ def _known(project: str, key: str, subject: Subject) -> int:
 
 def _amount(project: str, key: str, subject: Subject) -> int:
     of_disks = key == "limits.disk" or key.startswith(POOL_LIMIT)
-    if subject.type == VOLUME and not of_disks:
+    if subject.type in (VOLUME, IMAGES) and not of_disks:
         return 0
     if key == "limits.processes" and subject.type == "virtual-machine":
         return 0  # it has no such key, and its processes are not the host's

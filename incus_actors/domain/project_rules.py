@@ -60,6 +60,7 @@ _BLOCKED: Final = {
 _ISOLATED: Final = "security.idmap.isolated"
 NETWORK_NOT_ALLOWED: Final = "Network not allowed in project"
 VOLUME: Final = "custom volume"
+IMAGES: Final = "images"
 #: Characters: whoever looks at an instance reads all of its configuration, with its profiles. A key takes as long as so many more.
 CONFIG_MAX: Final = 1 << 20
 KEY_CHARACTERS: Final = 1000  #: so there are at most some thousand keys
@@ -81,6 +82,11 @@ class Subject(Struct, frozen=True):
 def volume_subject(name: str, pool: str, size: str) -> Subject:
     """Return a custom volume, which counts as if it was a root disk of that size."""
     return Subject(name, VOLUME, {}, {"root": {"type": "disk", "path": "/", "pool": pool, "size": size}})
+
+
+def images_subject(size_bytes: int) -> Subject:
+    """Return files of images, which count as if they were a root disk of that size, in no pool."""
+    return Subject("", IMAGES, {}, {"root": {"type": "disk", "path": "/", "pool": "", "size": str(size_bytes)}})
 
 
 def disk_of(subject: Subject) -> tuple[str, str]:

@@ -66,6 +66,7 @@ from incus_actors.rest.routes.server import hook_routes, operation_routes, scrip
 from incus_actors.services.images.images import Upload
 from incus_actors.services.instances import use_cases as instance_use_cases
 from incus_actors.services.progress import Unwatched
+from incus_actors.services.projects.guard import check_image
 from incus_actors.services.storage import use_cases as volume_use_cases
 from incus_actors.services.storage.streams import StreamRequest
 from incus_actors.tasks import spawn
@@ -221,7 +222,7 @@ class Machine:
         for spec in (
             ChildSpec(STORAGE_PATH, lambda: StorageActor(self.host)),
             ChildSpec(IMAGES_PATH, lambda: ImagesActor(self.host, self.fetch)),
-            ChildSpec(DOWNLOADS_PATH, lambda: DownloadsActor(self.host, self.remotes)),
+            ChildSpec(DOWNLOADS_PATH, lambda: DownloadsActor(self.host, self.remotes, check_image)),
             ChildSpec(ARRIVALS_PATH, lambda: ArrivalsActor(self.host, self.fetch_departure, self.connect)),
             ChildSpec(INSTANCES_PATH, lambda: InstancesSupervisor(self.host)),
             ChildSpec(PLANS_PATH, lambda: PlansActor(self.host, kinds)),

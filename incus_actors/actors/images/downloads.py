@@ -12,6 +12,7 @@ import hashlib
 import logging
 from collections.abc import Awaitable, Callable
 from datetime import UTC, datetime
+from functools import partial
 
 import msgspec
 
@@ -28,11 +29,14 @@ from incus_actors.drivers.images.base import ImageFiles, ImageMetadata, OtherIma
 from incus_actors.errors import ApiError, ConflictError, MemberError, NotFoundError, OutcomeUnknownError
 from incus_actors.model.architectures import number_of
 from incus_actors.model.images import Image, ImageOrigin
+from incus_actors.model.transaction import NOTHING, Transaction, joined
 from incus_actors.state.queries import images as queries
 from incus_actors.state.queries import instances as instance_queries
 from incus_actors.state.queries.projects import owner_id
+from incus_actors.state.reader import Reader
 from incus_actors.state.transactions import images as transactions
 from incus_actors.state.transactions.images import NewImage, NewSource
+from incus_actors.state.transactions.unchanged import CHANGED
 from incus_actors.tasks import spawn
 
 with lazy.imports():
@@ -52,6 +56,8 @@ PROPERTIES_MAX = 64 << 10
 _YEAR_9999_S = 253_402_300_800
 
 Told = Callable[[str, int, int, int], None]  #: part, bytes so far, bytes in all, bytes per second
+#: Project, size, id of the image that it replaces → what takes its room in the project. Raises MemberError if there is none.
+Room = Callable[[Reader, str, int, int], Transaction]
 
 
 class Wish(msgspec.Struct, frozen=True, array_like=True):
@@ -131,7 +137,8 @@ class DownloadsActor(Actor):
 
     serves_many = True
 
-    def __init__(self, host: Host, remotes: RemoteImages) -> None:
+    def __init__(self, host: Host, remotes: RemoteImages, room: Room) -> None:
+        self._room = room
         self._host = host
         self._remotes = remotes
         self._transfers: dict[str, _Transfer] = {}
@@ -367,6 +374,7 @@ class DownloadsActor(Actor):
                 raise NotFoundError("Project not found")
             profiles = instance_queries.profile_ids(database, wish.project, set(wish.profiles))
             known = queries.find(database, wish.project, files.fingerprint)
+            room = NOTHING if known else self._room(database, wish.project, files.size_bytes, wish.replaces)
         properties = {**(offer.properties or metadata.properties), **wish.properties}
         size = characters(properties) if origin.confined else sum(map(len, (*properties, *properties.values())))
         if size > PROPERTIES_MAX:
@@ -390,22 +398,21 @@ class DownloadsActor(Actor):
             source=_source(origin, wish),
             type=metadata.type,
         )
-        transaction = (
-            transactions.create(new, replaces=wish.replaces)
-            if known is None
-            else transactions.adopt(known.id, new, replaces=wish.replaces)
-        )
+        write = transactions.create if known is None else partial(transactions.adopt, known.id)
         try:
-            await self._host.commit(transaction)
+            await self._host.commit(joined(write(new, replaces=wish.replaces), room))
         except TransactionConflictError as conflict:
-            if conflict.label != "alias":
+            if conflict.label == "alias":
+                taken = [name for name, _ in wish.aliases if queries.alias(self._host.database(), wish.project, name)]
+                raise ConflictError(f"Alias already exists: {', '.join(taken)}") from None
+            if conflict.label != CHANGED:
                 raise
-            taken = [name for name, _ in wish.aliases if queries.alias(self._host.database(), wish.project, name)]
-            raise ConflictError(f"Alias already exists: {', '.join(taken)}") from None
         except DuplicateError as duplicate:
             if not duplicate.column.startswith("images."):
                 raise
-            await self._register(origin, wish, offer, files, metadata)  # somebody was faster
+        else:
+            return
+        await self._register(origin, wish, offer, files, metadata)  # somebody was faster
 
 
 def _here_already(image: Image, files: ImageFiles) -> tuple[Offer, ImageFiles, ImageMetadata]:

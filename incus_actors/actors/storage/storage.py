@@ -48,6 +48,7 @@ from incus_actors.actors.storage.messages import (
     VolumeUsage,
 )
 from incus_actors.actors.storage.pool_watch import PoolWatch
+from incus_actors.actors.storage.unpacked import UnpackedImages
 from incus_actors.domain.project_rules import restricted
 from incus_actors.drivers.base import DriverError
 from incus_actors.drivers.images.base import ImageFiles
@@ -88,6 +89,7 @@ class StorageActor(Actor):
         self._unsubscribe: Callable[[], None] | None = None
         self._pools = PoolWatch(host)
         self._early = EarlyTrees(host.images)
+        self._unpacked = UnpackedImages(host)
 
     async def started(self) -> None:
         """Mount the pools and remove leftovers of a crash, before anybody asks for a volume."""
@@ -230,15 +232,16 @@ class StorageActor(Actor):
         volume, driver = message.volume, self._driver(message.volume.pool)
         await open_files.check_room(self._host, driver, volume)
         async with self._turn(volume.project):
-            tree = None
-            if message.image is not None:
-                tree = await self._early.take(volume.pool, message.image, message.progress)
-            if tree is None:
-                path = await driver.create_volume(volume, message.image, progress=message.progress)
-            else:
-                path = await driver.create_from_tree(volume, message.image, tree)
-        if message.image is not None and driver.caches_images:
-            await self._remember_image(volume.pool, message.image)
+            if message.image is None:
+                return await driver.create_volume(volume, None, progress=message.progress)
+            async with self._unpacked.using(driver, volume, message.image) as image:
+                tree = await self._early.take(volume.pool, image, message.progress)
+                if tree is None:
+                    path = await driver.create_volume(volume, image, progress=message.progress)
+                else:
+                    path = await driver.create_from_tree(volume, image, tree)
+                if driver.caches_images:
+                    await self._remember_image(volume.pool, image)
         return path
 
     async def _copy(self, message: CopyVolume) -> None:

@@ -53,6 +53,7 @@ class ImageFiles(Struct, frozen=True):
     rootfs_format: Literal["tar", "squashfs", "qcow2"]
     compression: str  #: "", gz, xz, bz2, zst, lzma, lz4 of the unified or metadata file
     arrival: Arrival | None = None  #: its last file is still being written
+    room_bytes: int | None = None  #: who unpacks it may write no more
 
 
 class AddedImage(Struct, frozen=True):

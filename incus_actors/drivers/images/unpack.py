@@ -47,23 +47,23 @@ Command = Callable[[str], list[str]]
 async def unpack(image: ImageFiles, target: Path, progress: Progress | None) -> None:
     """Fill an empty directory with `rootfs/` (the disk of a virtual machine: `root.img`), `metadata.yaml` and the mark of a
     new instance. What still arrives is unpacked while it does. Raises DriverError."""
-    arrival = image.arrival
+    arrival, room = image.arrival, image.room_bytes
     told = None if image.rootfs_format == "qcow2" else progress  # a few bytes, before the disk
     if image.rootfs_file is None and image.rootfs_format == "squashfs":
         await _both_parts(image, target, progress)
     else:
         metadata = _tar(target, image.compression, "rootfs/")
-        await _extract(metadata, target, image.metadata_file, told, None if image.rootfs_file else arrival)
+        await _extract(metadata, target, image.metadata_file, told, None if image.rootfs_file else arrival, room)
     packed = target / PACKED_DISK
     if image.rootfs_format == "qcow2" and image.rootfs_file is not None:
-        await disk_of(image.rootfs_file, target, progress)
+        await disk_of(image.rootfs_file, target, progress, room)
         await check_beside(target, {})
         await on_pool(_close, target)
         return
     if await on_pool(packed.is_file) and not await on_pool(packed.is_symlink):
         if arrival is not None:
             raise DriverError("A disk is made of a whole image only: its header has not been checked yet")
-        await disk_of(packed, target, progress)
+        await disk_of(packed, target, progress, room)
         await on_pool(packed.unlink)
         await check_beside(target, {})
         await on_pool(_close, target)
@@ -80,7 +80,7 @@ async def unpack(image: ImageFiles, target: Path, progress: Progress | None) -> 
         else:
             file = image.rootfs_file if arrival is None else Path(f"/proc/self/fd/{arrival.file}")
             command = _tar(rootfs, sniff(file)[1], "")
-        await _extract(command, rootfs, image.rootfs_file, progress, arrival)
+        await _extract(command, rootfs, image.rootfs_file, progress, arrival, room)
     if await on_pool(rootfs.is_symlink) or not await on_pool(rootfs.is_dir):
         raise DriverError("Failed to unpack the image: it has no root file system")
     await on_pool(_close, target)
@@ -90,8 +90,10 @@ async def _both_parts(image: ImageFiles, target: Path, progress: Progress | None
     """Unpack a squashfs that holds everything in two turns: of a hard link from the instance's files to ours, each gets a file of its own.
     Raises DriverError."""
     ours = _unsquashfs(target, "metadata.yaml", "templates", PACKED_DISK)
-    await _extract(ours, target, image.metadata_file, None, image.arrival)
-    await _extract(_unsquashfs(target, "rootfs"), target, image.metadata_file, progress, image.arrival)
+    await _extract(ours, target, image.metadata_file, None, image.arrival, image.room_bytes)
+    await _extract(
+        _unsquashfs(target, "rootfs"), target, image.metadata_file, progress, image.arrival, image.room_bytes
+    )
 
 
 def _close(target: Path) -> None:
@@ -101,7 +103,7 @@ def _close(target: Path) -> None:
     mark(target, "create")
 
 
-async def disk_of(source: Path, target: Path, progress: Progress | None) -> None:
+async def disk_of(source: Path, target: Path, progress: Progress | None, room: int | None = None) -> None:
     """Make the raw disk in `target` that a qcow2 holds: the program sees no other file, whatever a header names. Raises
     DriverError, also for a few bytes that become a disk full."""
     disk, loop = target / DISK_FILE, asyncio.get_running_loop()
@@ -111,8 +113,7 @@ async def disk_of(source: Path, target: Path, progress: Progress | None) -> None
 
     async def look(_pid: int) -> None:
         done = await on_pool(lambda: disk.stat().st_blocks * 512 if disk.exists() else 0)
-        if done > allowed:
-            raise DriverError(_TOO_MUCH)
+        _check_written(done, allowed, room)
         if progress is not None:
             progress(ProgressReport(done, None, int(done / max(loop.time() - began, 1e-3))))
 
@@ -145,7 +146,7 @@ def _tar(target: Path, compression: str, inside: str) -> Command:
 
 
 async def _extract(
-    command: Command, target: Path, source: Path, progress: Progress | None, arrival: Arrival | None
+    command: Command, target: Path, source: Path, progress: Progress | None, arrival: Arrival | None, room: int | None
 ) -> None:
     """Run an unpacker, for which nothing of the host exists but the archive and the directory that it fills; how much it has read
     is the progress. Raises DriverError, also for a few bytes that become a disk full."""
@@ -160,8 +161,7 @@ async def _extract(
     allowed = DEFAULT_LIMITS.bytes_in(total) if total else DEFAULT_LIMITS.unpacked_bytes_max
 
     async def look(pid: int) -> None:
-        if await on_pool(_written, pid) > allowed:
-            raise DriverError(_TOO_MUCH)
+        _check_written(await on_pool(_written, pid), allowed, room)
         if (position := await on_pool(_position, pid, source)) < data_end:
             report(position)
 
@@ -187,6 +187,15 @@ async def _extract(
     finally:
         await on_pool(place.unlink, missing_ok=True)
     report(total)
+
+
+def _check_written(done: int, allowed: int, room: int | None) -> None:
+    if done > allowed:
+        raise DriverError(_TOO_MUCH)
+    if room is not None and done > room:
+        raise DriverError(
+            f"Failed to unpack the image: it holds more than the {room >> 20} MiB that the project may have in this pool"
+        )
 
 
 async def _run(

@@ -22,6 +22,7 @@ from incus_actors.actors.runtime.system import ActorSystem
 from incus_actors.consensus.commit import Expect, until_unchanged
 from incus_actors.domain.members import rfc3339
 from incus_actors.drivers.base import ProgressReport
+from incus_actors.drivers.disk_room import LOOK_EVERY_BYTES
 from incus_actors.drivers.images.base import AddedImage, ImageFiles
 from incus_actors.errors import (
     ApiError,
@@ -40,6 +41,7 @@ from incus_actors.model.images import (
     ImageUpdateSource,
 )
 from incus_actors.model.instances import ZERO_TIME
+from incus_actors.model.transaction import joined
 from incus_actors.services.images.aliases import ImageAliasService
 from incus_actors.services.images.replicas import replicas
 from incus_actors.services.images.requests import ImageRequests
@@ -180,7 +182,7 @@ class ImageService:
 
         Raises BadRequestError, ConflictError with what the operation shows.
         """
-        sizes = _Counted(upload.metadata), _Counted(upload.rootfs) if upload.rootfs is not None else None
+        sizes = _Counted(lambda size: project_guard.check_image(self._host.database(), upload.project, size))
         with contextlib.ExitStack() as held:
 
             async def accept(fingerprint: str) -> None:
@@ -189,12 +191,13 @@ class ImageService:
                     raise BadRequestError(
                         f"fingerprints don't match, got {fingerprint} expected {upload.expected_fingerprint}"
                     )
-                upload.found(fingerprint, sum(counted.size_bytes for counted in sizes if counted is not None))
+                upload.found(fingerprint, sizes.size_bytes)
                 if self._exists(upload.project, fingerprint):
                     raise ConflictError(DUPLICATE)
 
             turn = self._host.packing.image(None if caller is None or caller.unlimited else upload.project)
-            added = await self._host.images.add(sizes[0], sizes[1], accept=accept, turn=turn)
+            rootfs = None if upload.rootfs is None else sizes.of(upload.rootfs)
+            added = await self._host.images.add(sizes.of(upload.metadata), rootfs, accept=accept, turn=turn)
             try:
                 await self._register(upload, added)
             except OutcomeUnknownError:  # the row may still come; so it may for who is cancelled
@@ -243,7 +246,13 @@ class ImageService:
             type=metadata.type,
         )
         project_guard.check_size(database, upload.project, "image", new.fingerprint, new.properties)
-        await commit(self._host, transactions.create(new))
+
+        async def attempt() -> None:
+            with self._host.database().snapshot() as now:
+                room = project_guard.check_image(now, upload.project, new.size_bytes)
+            await commit(self._host, joined(transactions.create(new), room))
+
+        await until_unchanged(attempt, attempts=None)
 
     async def local_files(self, fingerprint: str, report: Report) -> ImageFiles:
         """Return the files, fetched from another member if they aren't here."""
@@ -349,19 +358,20 @@ class ImageService:
 
 
 class _Counted:
-    """Counts the bytes that pass."""
+    """Counts the bytes that pass. Now and then `check(size_bytes)` may raise: what can't be kept isn't written to its end."""
 
-    def __init__(self, chunks: AsyncIterator[bytes]) -> None:
-        self._chunks = chunks
-        self.size_bytes = 0
+    def __init__(self, check: Callable[[int], object]) -> None:
+        self._check = check
+        self._checked = self.size_bytes = 0
 
-    def __aiter__(self) -> AsyncIterator[bytes]:
-        return self
-
-    async def __anext__(self) -> bytes:
-        chunk = await anext(self._chunks)
-        self.size_bytes += len(chunk)
-        return chunk
+    async def of(self, chunks: AsyncIterator[bytes]) -> AsyncIterator[bytes]:
+        """Yield the same."""
+        async for chunk in chunks:
+            self.size_bytes += len(chunk)
+            if self.size_bytes - self._checked >= LOOK_EVERY_BYTES:
+                self._checked = self.size_bytes
+                self._check(self.size_bytes)
+            yield chunk
 
 
 def for_strangers(image: Image) -> Image:

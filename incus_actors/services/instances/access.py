@@ -14,14 +14,15 @@ import re
 from collections.abc import AsyncIterator, Iterator, Sequence
 from contextlib import asynccontextmanager
 from pathlib import Path
-from typing import Any, Final
+from typing import Any, BinaryIO, Final
 
 from msgspec import Struct
 
 from incus_actors.actors.host import Host, check_free, source_of
 from incus_actors.actors.instances.old_output import EXEC_OUTPUT
+from incus_actors.domain.project_limits import disk_limit
 from incus_actors.drivers import file_access
-from incus_actors.drivers.base import ConsoleSession, RunStatus
+from incus_actors.drivers.base import ConsoleSession, RunStatus, disk_name
 from incus_actors.drivers.child import Field
 from incus_actors.drivers.disk_room import check_room
 from incus_actors.drivers.file_access import Command, FileHelper, FileInfo, NewFile, new_fields, path_fields
@@ -31,7 +32,9 @@ from incus_actors.model.caller import Caller
 from incus_actors.model.instances import InstanceConsolePost
 from incus_actors.services.instances.helpers import InstanceHelpers
 from incus_actors.services.instances.instances import InstanceService
+from incus_actors.services.projects.guard import config_of
 from incus_actors.services.urls import url_of
+from incus_actors.state.queries import instances as queries
 from incus_actors.state.queries import plans as plan_queries
 from incus_actors.state.queries.instances import InstanceRecord
 from incus_actors.state.transactions.plans import TOPIC as PLANS
@@ -217,7 +220,10 @@ class AccessService:
 
     def delete_output(self, project: str, name: str, file: str, caller: Caller | None = None) -> None:
         """Remove a recorded output. Raises BadRequestError, NotFoundError."""
-        self.output(project, name, file, caller).unlink(missing_ok=True)
+        path = self.output(project, name, file, caller)
+        with contextlib.suppress(FileNotFoundError), path.open("r+b") as recorded:
+            path.unlink()
+            recorded.truncate(0)  # whoever has it open would keep its space, which nobody counts any more
         self._tell("instance-log-deleted", (project, name), caller, file=file)
 
     async def record(self, project: str, name: str, file: str, reader: asyncio.StreamReader) -> None:
@@ -232,20 +238,39 @@ class AccessService:
             while data := await reader.read(file_access.CHUNK_BYTES):
                 await asyncio.to_thread(check_room, directory)
                 if len(data) > granted:
-                    room = OUTPUT_BYTES_MAX - await asyncio.to_thread(_bytes_in, directory)
-                    if len(data) > room:
-                        raise MemberError(
-                            f"The recorded output of this instance's commands takes {OUTPUT_BYTES_MAX >> 20} MiB, as much as it may",
-                            remedy=f"delete some of /1.0/instances/{name}/logs/exec-output",
-                        )
+                    room = await self._output_room(project, name, directory, len(data))
                     granted = len(data) + room // OUTPUTS_TOGETHER
-                await asyncio.to_thread(recorded.write, data)
+                await asyncio.to_thread(_append, recorded, data)
                 granted -= len(data)
 
+    async def _output_room(self, project: str, name: str, directory: Path, wanted: int) -> int:
+        """Return how much more an instance's commands may write. Raises MemberError if that is less than is `wanted`."""
+        database = self._host.database()
+        bounds = [("this instance's commands", OUTPUT_BYTES_MAX, [directory])]
+        if (limit := disk_limit(config_of(database, project))) is not None:
+            logs = directory.parent.parent
+            everybody = [logs / disk_name(project, one) / EXEC_OUTPUT for one in queries.names(database, project)]
+            bounds.append((f'project "{project}" on this server', limit, everybody))
+        rooms = []
+        for whose, most, directories in bounds:
+            rooms.append(most - await asyncio.to_thread(_bytes_in, directories))
+            if wanted > rooms[-1]:
+                raise MemberError(
+                    f"The recorded output of {whose} takes {most >> 20} MiB, as much as it may",
+                    remedy=f"delete some of /1.0/instances/{name}/logs/exec-output",
+                )
+        return min(rooms)
 
-def _bytes_in(directory: Path) -> int:
+
+def _append(file: BinaryIO, data: bytes) -> None:
+    if os.fstat(file.fileno()).st_nlink:  # else it is deleted: nobody would read it, or count it
+        file.write(data)
+
+
+def _bytes_in(directories: Sequence[Path]) -> int:
     total = 0
-    for entry in os.scandir(directory):
-        with contextlib.suppress(FileNotFoundError):  # deleted meanwhile
-            total += entry.stat(follow_symlinks=False).st_size
+    for directory in directories:
+        for path in directory.glob("*"):
+            with contextlib.suppress(FileNotFoundError):  # deleted meanwhile
+                total += path.lstat().st_size
     return total

@@ -24,6 +24,7 @@ from incus_actors.model.config_values import parse_size
 from incus_actors.model.transaction import NOTHING, Transaction, joined
 from incus_actors.state.queries import devices as device_queries
 from incus_actors.state.queries import disk_sizes as size_queries
+from incus_actors.state.queries import images as image_queries
 from incus_actors.state.queries import instance_snapshots as snapshot_queries
 from incus_actors.state.queries import instances as queries
 from incus_actors.state.queries import plans as plan_queries
@@ -163,11 +164,17 @@ def _volumes(db: Reader, project_id: int) -> dict[int, Subject]:
     return {row.id: rules.volume_subject(row.name, row.pool, row.config.get("size", "")) for row in found}
 
 
+def _images(db: Reader, project_id: int, without: int = 0) -> list[Subject]:
+    """Return the images that belong to a project itself, all as one."""
+    size = image_queries.bytes_of(db, project_id, without=without)
+    return [rules.images_subject(size)] if size else []
+
+
 def disk_sizes(db: Reader, project: str, instances: Iterable[InstanceRecord]) -> list[tuple[str, str]]:
-    """Return pool and configured size of everything in a project that takes space: of these instances of it, and its volumes."""
+    """Return pool and configured size of everything in a project that takes space: of these instances of it, its volumes and images."""
     row = project_queries.project(db, project)
-    volumes = {} if row is None else _volumes(db, row.id)
-    return [rules.disk_of(subject) for subject in (*map(_subject, instances), *volumes.values())]
+    others = [] if row is None else [*_volumes(db, row.id).values(), *_images(db, row.id)]
+    return [rules.disk_of(subject) for subject in (*map(_subject, instances), *others)]
 
 
 # -- what there may be together ---------------------------------------------------------------------------------------
@@ -200,9 +207,10 @@ def _take_for_instances(
     if not limits.has_limits(project.config):
         return NOTHING
     rest = [one for name, one in instances.items() if name not in old]
+    rest += [*_volumes(db, project.id).values(), *_images(db, project.id)]
     before = [instances[name] for name in old if name in instances]
     return joined(
-        _take(db, project, _with_held(db, project.name, new), before, [*rest, *_volumes(db, project.id).values()]),
+        _take(db, project, _with_held(db, project.name, new), before, rest),
         transactions.changed(transactions.counter(project.id, transactions.INSTANCES)),
         transactions.unchanged(project.profiles, project.taken),
     )
@@ -233,10 +241,24 @@ def check_volume(
     volumes, instances = _volumes(db, its.id), _instances(db, project)
     old = [volumes.pop(one) for one in (changed, instead_of) if one in volumes]
     try:
-        return _take(db, its, [new], old, [*instances.values(), *volumes.values()])
+        return _take(db, its, [new], old, [*instances.values(), *volumes.values(), *_images(db, its.id)])
     except MemberError as error:
         what = "creation" if changed is None else "update"
         raise MemberError(f"Failed checking if volume {what} allowed: {error}") from None
+
+
+def check_image(db: Reader, project: str, size_bytes: int, instead_of: int = 0) -> Transaction:
+    """Return what must be in the transaction that makes a new image for a project (`instead_of` another, by id). Raises MemberError
+    unless the project that owns it has room for it."""
+    owner = project_queries.owner_of(db, project, "images")
+    if owner is None or not owner.config.get("limits.disk"):
+        return NOTHING
+    its = replace(_project(db, owner.name), config={"limits.disk": owner.config["limits.disk"]})
+    rest = [*_instances(db, its.name).values(), *_volumes(db, its.id).values(), *_images(db, its.id, instead_of)]
+    try:
+        return _take(db, its, [rules.images_subject(size_bytes)], [], rest)
+    except MemberError as error:
+        raise MemberError(f"Failed checking if image creation allowed: {error}") from None
 
 
 def check_creation(db: Reader, project: str, new: Subject, given: Config) -> Transaction:
@@ -390,8 +412,8 @@ def check_project(db: Reader, name: str, old: Config, new: Config) -> None:
     if not (rules.restricted(new) or limits.has_limits(new)):
         return
     row, present = project_queries.project(db, name), list(_instances(db, name).values())
-    volumes = {} if row is None else _volumes(db, row.id)
-    limits.check_new_limits(name, old, new, [*present, *volumes.values()])
+    others = [] if row is None else [*_volumes(db, row.id).values(), *_images(db, row.id)]
+    limits.check_new_limits(name, old, new, [*present, *others])
     keys = sorted(
         key for key in old.keys() | new.keys() if key.startswith("restricted") and old.get(key) != new.get(key)
     )

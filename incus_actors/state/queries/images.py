@@ -216,6 +216,22 @@ def known_fingerprints(db: Reader) -> frozenset[str]:
     return frozenset(row[0] for row in db.query("SELECT DISTINCT fingerprint FROM images ORDER BY fingerprint"))
 
 
+def bytes_of(db: Reader, project_id: int, *, without: int = 0) -> int:
+    """Return how large the files of a project's own images are together, `without` the one of that id."""
+    sql = "SELECT TOTAL(MAX(size, 0)) FROM images WHERE project_id = ? AND id != ?"
+    return int(db.query(sql, (project_id, without))[0][0])
+
+
+def brought_by(db: Reader, project: str) -> list[str]:
+    """Return the fingerprints of the images that a project can have brought, the one that was used last first: its own, or the cached
+    ones among those that it shares."""
+    sql = (
+        "SELECT i.fingerprint FROM images i JOIN projects p ON p.id = i.project_id WHERE p.id = ? AND (p.name = ? OR i.cached)"
+        " ORDER BY i.last_use_date DESC, i.id DESC"
+    )
+    return [row[0] for row in db.query(sql, (owner_id(db, project, "images"), project))]
+
+
 def fingerprints_on(db: Reader, node_id: int) -> frozenset[str]:
     """Return the fingerprints that a member is said to have."""
     rows = db.query(

@@ -17,6 +17,7 @@ from incus_actors.drivers.images.base import ImageFiles, ImageMetadata
 from incus_actors.drivers.images.sources import Offer
 from incus_actors.errors import ApiError, BadRequestError, MemberError, OutcomeUnknownError
 from incus_actors.model.images import ImageOrigin
+from incus_actors.model.transaction import NOTHING
 
 
 async def test_an_image_that_a_tenant_names_has_few_properties(tmp_path: Path) -> None:
@@ -27,7 +28,7 @@ async def test_an_image_that_a_tenant_names_has_few_properties(tmp_path: Path) -
         assert state.run(transaction).applied
 
     host = SimpleNamespace(database=lambda: state.database, member_id=lambda: 1, now=lambda: NOW, commit=commit)
-    downloads = DownloadsActor(cast(Any, host), cast(Any, None))
+    downloads = DownloadsActor(cast(Any, host), cast(Any, None), lambda *_given: NOTHING)
 
     async def register(number: int, *, confined: bool) -> None:
         fingerprint = f"{number:064x}"
@@ -54,7 +55,11 @@ async def test_the_files_that_came_stay_while_their_row_is_made(
 
     consensus = SimpleNamespace(read_barrier=nothing, status=lambda: SimpleNamespace(leader=0))
     host = SimpleNamespace(pins=ImagePins(), consensus=lambda: consensus, member_id=lambda: 1)
-    downloads, fingerprint, held = DownloadsActor(cast(Any, host), cast(Any, None)), "a" * 64, list[bool]()
+    downloads, fingerprint, held = (
+        DownloadsActor(cast(Any, host), cast(Any, None), cast(Any, None)),
+        "a" * 64,
+        list[bool](),
+    )
     came = Offer(fingerprint, "container", "x86_64", 1), ImageFiles(fingerprint, tmp_path, None, 1, "tar", ""), None
 
     async def transfer(*_: object) -> object:
@@ -94,7 +99,11 @@ async def test_whatever_a_server_leads_to_ends_nobody_elses_downloads(
 
     consensus = SimpleNamespace(read_barrier=nothing, status=lambda: SimpleNamespace(leader=0))
     host = SimpleNamespace(pins=ImagePins(), consensus=lambda: consensus, member_id=lambda: 1)
-    downloads, fingerprint, told = DownloadsActor(cast(Any, host), cast(Any, None)), "a" * 64, list[object]()
+    downloads, fingerprint, told = (
+        DownloadsActor(cast(Any, host), cast(Any, None), cast(Any, None)),
+        "a" * 64,
+        list[object](),
+    )
     downloads.context = cast(
         Any, SimpleNamespace(system=SimpleNamespace(ref=lambda _path: SimpleNamespace(tell=told.append)))
     )

@@ -98,6 +98,7 @@ async def test_the_second_instance_of_an_image_is_a_clone(driver, pool, image):
     (paths[0] / "rootfs/new").touch()
     assert not (paths[1] / "rootfs/new").exists()
     assert await driver.cached_images(pool) == [image.fingerprint]
+    assert (await driver.volume_usage(VolumeSpec(pool, image.fingerprint, kind="image"))).used_bytes > 100_000
     await driver.delete_image(pool, image.fingerprint)  # clones keep it, aside
     await driver.delete_image(pool, image.fingerprint)
     assert await driver.cached_images(pool) == []

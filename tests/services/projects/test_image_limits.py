@@ -1,0 +1,115 @@
+"""What a tenant found beside the disks: images, unpacked images and recorded output have an end in a project with `limits.disk`."""
+
+from __future__ import annotations
+
+import asyncio
+import os
+
+import pytest
+from instance_kit import machines, until
+
+from incus_actors.drivers.images import unpack
+from incus_actors.errors import ApiError, MemberError
+from incus_actors.model.instances import InstanceSource
+from incus_actors.model.volumes import VolumesPost
+from incus_actors.services.images import images
+from incus_actors.services.projects import guard
+from incus_actors.tasks import spawn
+
+from .test_disk_limits import NOTHING, root
+from .test_limits import limit, together
+
+pytestmark = pytest.mark.skipif(os.geteuid() != 0, reason="volumes belong to root")
+
+FULL = 'Reached maximum aggregate value "1MiB" for "limits.disk"'
+
+
+@pytest.fixture
+async def machine(tmp_path):
+    async with machines(tmp_path) as (one,):
+        await limit(one, restricted="true", limits__disk="1MiB")
+        yield one
+
+
+async def test_images_count_also_when_they_come_together(machine):
+    async def add() -> None:
+        await machine.add_image("", content=os.urandom(600_000))
+
+    assert [FULL in text for text in await together(add(), add(), add())] == [False, True, True]
+    await until(lambda: len(list((machine.server.directory / "images").iterdir())) == 1)
+    ((_, size),) = guard.disk_sizes(machine.database, "default", [])
+    assert 600_000 < int(size) < 610_000
+    with pytest.raises(MemberError, match=FULL):
+        await machine.volumes.life.create("local", "default", VolumesPost(name="v", config={"size": "512KiB"}))
+    with pytest.raises(MemberError, match=FULL):
+        await machine.create(source=NOTHING, devices=root("512KiB"))
+    with pytest.raises(MemberError, match="is too low"):
+        guard.check_project(machine.database, "default", {}, {"limits.disk": "512KiB"})
+
+
+async def test_an_upload_ends_where_the_room_does(machine):
+    async def too_long():
+        yield bytes(images.LOOK_EVERY_BYTES)
+        pytest.fail("it is read on")
+
+    with pytest.raises(MemberError, match=FULL):
+        await machine.image_service.add(images.Upload("default", too_long(), None))
+
+
+async def test_an_image_is_not_unpacked_beyond_the_limit(machine, monkeypatch):
+    monkeypatch.setattr(unpack, "_REPORT_EVERY_S", 0.001)
+    await machine.add_image(content=bytes(30 << 20))
+    with pytest.raises(ApiError, match="more than the 1 MiB that the project may have"):
+        await machine.create(devices=root("512KiB"))
+
+
+async def test_unpacked_images_stay_as_far_as_they_fit(machine, monkeypatch):
+    async def hold(*_given, strict: bool) -> None:
+        raise MemberError("too small")
+
+    async def unpacked() -> set[str]:
+        found = set(await machine.storage.cached_images(machine.host.volume_of(machine.host.record(1)).pool))
+        assert found == {row[0] for row in machine.database.query("SELECT name FROM storage_volumes WHERE type = 1")}
+        return found
+
+    monkeypatch.setattr(machine.storage, "caches_images", True)
+    known = {name: await machine.add_image(name, content=name.encode() * 400_000) for name in "abc"}
+    for name in "abc":
+        await machine.create(name, source=InstanceSource(type="image", alias=name), devices=root("100KiB"))
+    assert await unpacked() == {known["b"], known["c"]}
+    await machine.add_image()
+    monkeypatch.setattr(machine.storage, "hold", hold)
+    with pytest.raises(MemberError, match="too small"):
+        await machine.create(devices=root("100KiB"))
+    assert await unpacked() == {known["b"], known["c"]}
+
+
+def output(size: int, *, ends: bool = True) -> asyncio.StreamReader:
+    reader = asyncio.StreamReader()
+    reader.feed_data(bytes(size))
+    if ends:
+        reader.feed_eof()
+    return reader
+
+
+async def test_recorded_output_of_all_instances_has_one_end(machine):
+    access = machine.instances.access
+    for name in ("c1", "c2"):
+        await machine.create(name, source=NOTHING, devices=root("100KiB"))
+    await access.record("default", "c1", "exec_a.stdout", output(600_000))
+    with pytest.raises(MemberError, match='output of project "default" on this server takes 1 MiB'):
+        await access.record("default", "c2", "exec_a.stdout", output(600_000))
+
+
+async def test_deleted_output_takes_no_space_while_its_command_goes_on(machine):
+    access, reader = machine.instances.access, output(1000, ends=False)
+    await machine.create(source=NOTHING, devices=root("100KiB"))
+    recording = spawn(access.record("default", "c1", "exec_a.stdout", reader), name="record")
+    await until(lambda: access.output_names("default", "c1"))
+    with access.output("default", "c1", "exec_a.stdout").open("rb") as file:
+        await until(lambda: os.fstat(file.fileno()).st_size)
+        access.delete_output("default", "c1", "exec_a.stdout")
+        reader.feed_data(b"more")
+        reader.feed_eof()
+        await recording
+        assert file.read() == b""

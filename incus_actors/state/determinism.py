@@ -13,6 +13,7 @@ import sqlite3
 from collections.abc import Callable
 from datetime import UTC, datetime, timedelta
 from enum import Enum
+from functools import lru_cache
 from hashlib import blake2b
 from typing import Final
 
@@ -79,6 +80,7 @@ _DDL: Final = frozenset(
 _CATALOGUE: Final = frozenset({"sqlite_master", "sqlite_schema", "sqlite_sequence"})
 
 
+@lru_cache(maxsize=1024)  # asked for each column of each statement that is prepared
 def _private(table: str | None) -> bool:
     name = (table or "").lower()
     return name.startswith(("_raft", "_sessions", "_features", "_changes"))

@@ -153,10 +153,12 @@ class ClusterService:
         server = self.server_certificate()
         member_id = self._consensus.member_id
         # Always a new one: what may lie there is of another cluster, or of a try that was killed.
-        pair = certificates.make_certificate(self._hostname)
-        certificates.write_pair(self._directory, certificates.CLUSTER, *pair)
+        written = asyncio.get_running_loop().run_in_executor(None, self._write_certificate)
         try:
-            transport = await self._hooks.open_lanes(address)
+            try:
+                transport = await self._hooks.open_lanes(address)
+            finally:
+                await written
             trusted = cluster_transactions.TrustedServer(put.server_name, server.fingerprint, server.certificate_pem)
             await commit(
                 self._consensus,
@@ -174,6 +176,9 @@ class ClusterService:
         except BaseException as error:
             await self._undo_bootstrap(member_id, server.fingerprint, error)
             raise
+
+    def _write_certificate(self) -> None:
+        certificates.write_pair(self._directory, certificates.CLUSTER, *certificates.make_certificate(self._hostname))
 
     async def _announce(self, member_id: int, transport: str) -> None:
         """Put our real transport address into the consensus configuration."""
@@ -203,8 +208,7 @@ class ClusterService:
         if not identity.clustered or own is None:
             return
         if certificates.load_pair(self._directory, certificates.CLUSTER) is None:
-            pair = certificates.make_certificate(self._hostname)
-            certificates.write_pair(self._directory, certificates.CLUSTER, *pair)
+            await asyncio.to_thread(self._write_certificate)
         members = self._consensus.status().configuration.old
         transport = await self._hooks.open_lanes(identity.address)
         if len(members) == 1 and own.address != transport:

@@ -25,9 +25,9 @@ class Phase(IntEnum):
     @property
     def label(self) -> str:
         """The word of the API."""
-        return _LABELS.get(self, self.name.capitalize())
+        return _LABELS.get(self, "Pending")
 
 
-_LABELS = {Phase.CREATING: "Pending", Phase.DELETING: "Pending", Phase.UNDOING: "Errored"}
+_LABELS = {Phase.CREATED: "Created", Phase.ERRORED: "Errored", Phase.UNDOING: "Errored"}
 #: The phase in which a plan of this sort ("instance.create") keeps its object; it can't be used meanwhile
 OF_VERB = {"create": Phase.CREATING, "delete": Phase.DELETING, "rename": Phase.RENAMING, "rebuild": Phase.REBUILDING}

@@ -1,4 +1,4 @@
-"""How custom volumes and their snapshots come, get another name and go: plans of the member that has them (docs/plans.md).
+"""How custom volumes and their snapshots come, get another name and go, and how backups come: plans of the member that has them (docs/plans.md).
 
 Owns their steps. Begun by the services of volumes; must never touch a volume that has no such plan.
 """
@@ -38,7 +38,8 @@ from incus_actors.state.transactions.volumes import Renaming
 
 WORK_S: Final = 3600.0
 DAY_S: Final = 24 * 3600.0
-NAME: Final = "name"  #: the detail of a renaming: the new one
+NAME: Final = "name"  #: the detail of a renaming: the new one; of a backup: its own
+VOLUME: Final = "volume"  #: the detail of a backup: the id of the volume with whose archives it is kept
 SNAPSHOTS: Final = "snapshots"  #: the detail of a refresh: the names of those that it adds, joined by slashes
 
 #: Brings the contents into a volume or snapshot whose rows are there; it may leave a half behind.
@@ -87,6 +88,7 @@ class VolumePlans:
                 (Step("files", self._rename_snapshot, self._rename_snapshot_back),),
                 resumes=True,
             ),
+            Kind("backup.create", (Step("rows", undo=_forget_backup), Step("files", _fill, self._remove_backup))),
         )
 
     async def _ask(self, message: object) -> None:
@@ -169,6 +171,12 @@ class VolumePlans:
         if old in await self._host.storage[volume.pool.driver].snapshots(volume):
             await self._ask(RenameSnapshot(volume, old, new))
 
+    # --- backups, of instances too --------------------------------------------------------------------------
+
+    async def _remove_backup(self, work: Work) -> None:
+        kept = backup_files.kept_at(self._host.directory, int(work.details[VOLUME]))
+        await backup_files.remove_archive(kept / work.details[NAME])
+
 
 def added(work: Work) -> list[str]:
     """Return the names of the snapshots that a refresh adds."""
@@ -182,6 +190,10 @@ async def _fill(work: Work) -> None:
 
 async def _forget_snapshot(work: Work) -> Transaction:
     return transactions.delete_snapshot(work.subject_id)
+
+
+async def _forget_backup(work: Work) -> Transaction:
+    return transactions.forget_backup(work.subject_id)
 
 
 def renaming(host: Host, row: VolumeRow, new: str) -> Renaming:

@@ -24,6 +24,7 @@ from incus_actors.drivers.images.archive import DECOMPRESSORS, DEFAULT_LIMITS, s
 from incus_actors.drivers.poured import Poured
 from incus_actors.drivers.storage.pool_threads import on_pool
 from incus_actors.drivers.storage.raw_stream import plain_to_raw
+from incus_actors.durable import sync_directory
 from incus_actors.errors import BadRequestError
 from incus_actors.model.config_values import parse_compression
 
@@ -83,7 +84,7 @@ def compressor(algorithm: str) -> list[str] | None:
 async def write_archive(
     path: Path, items: Sequence[FileItem | TreeItem], algorithm: str, told: Callable[[int], None] | None = None
 ) -> None:
-    """Write an archive, complete or not at all; `told` gets the size of each piece before it is packed. Raises DriverError."""
+    """Write an archive, complete and on the disk or not at all; `told` gets the size of each piece before it is packed. Raises DriverError."""
     command = compressor(algorithm)
     path.parent.mkdir(mode=0o700, parents=True, exist_ok=True)
     temporary = path.with_name(f"{path.name}.new")
@@ -96,11 +97,21 @@ async def write_archive(
                 else:
                     async for chunk in chunks:
                         await asyncio.to_thread(file.write, chunk)
+            file.flush()
+            await asyncio.to_thread(os.fsync, file.fileno())
         temporary.rename(path)
+        await asyncio.to_thread(sync_directory, path.parent)
     except OSError as error:
         raise DriverError(f"Failed to write the backup: {error.strerror or error}") from error
     finally:
         temporary.unlink(missing_ok=True)
+
+
+async def remove_archive(path: Path) -> None:
+    """Remove an archive that is kept, and its directory with the last one. Idempotent. Raises OSError."""
+    await asyncio.to_thread(path.unlink, missing_ok=True)
+    with contextlib.suppress(OSError):
+        path.parent.rmdir()
 
 
 async def packed(items: Sequence[FileItem | TreeItem], algorithm: str) -> AsyncGenerator[bytes, None]:

@@ -12,6 +12,7 @@ from msgspec import Struct
 
 from incus_actors import lazy
 from incus_actors.actors.host import Host
+from incus_actors.actors.plans.plans import Plans
 from incus_actors.actors.runtime.system import ActorSystem
 from incus_actors.identity import Identity
 from incus_actors.services.instances.helpers import InstanceHelpers
@@ -98,7 +99,7 @@ def build(
     snapshots = lazy.built(InstanceSnapshotService, host, system, life)
     host.on_started = lambda record: snapshots.started(record)  # noqa: PLW0108 - would build it now
     sender = lazy.built(VolumeSender, lazy.built(VolumeTools, host, system, identity))
-    store = lazy.built(BackupStore, host, algorithm)
+    store = lazy.built(BackupStore, host, Plans(host, system), algorithm)
     refreshes = lazy.built(InstanceRefreshService, host, system, snapshots, lazy.built(VolumeFiles, host, fetch))
     backups = lazy.built(InstanceBackupService, host, system, life, snapshots, store)
     migrator = lazy.built(VolumeMigrator, host, system, sender)

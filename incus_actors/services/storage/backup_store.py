@@ -17,7 +17,8 @@ from msgspec import Struct, field
 from incus_actors import lazy
 from incus_actors.actors.host import Host
 from incus_actors.actors.instances.disks import still
-from incus_actors.actors.plans.plans import busy
+from incus_actors.actors.plans.plans import Plans, busy
+from incus_actors.actors.storage.plans import NAME, VOLUME
 from incus_actors.consensus.commit import DuplicateError
 from incus_actors.drivers.base import DriverError
 from incus_actors.drivers.disk_room import with_room
@@ -36,8 +37,8 @@ from incus_actors.model.volumes import BackupsPost
 from incus_actors.services.progress import Report, counter
 from incus_actors.state.queries import volumes as queries
 from incus_actors.state.queries.volumes import BackupRow, VolumeRow
-from incus_actors.state.transactions import plans
 from incus_actors.state.transactions import volumes as transactions
+from incus_actors.state.transactions.plans import alone
 from incus_actors.state.transactions.volumes import NewBackup
 
 with lazy.imports():
@@ -63,8 +64,9 @@ class Contents(Struct, frozen=True):
 class BackupStore:
     """`algorithm` gives the server's `backups.compression_algorithm`."""
 
-    def __init__(self, host: Host, algorithm: Callable[[], str]) -> None:
+    def __init__(self, host: Host, plans: Plans, algorithm: Callable[[], str]) -> None:
         self._host = host
+        self._plans = plans
         self._algorithm = algorithm
         self._reading = asyncio.Lock()
         self._base = backup_files.kept_at(host.directory, 0).parent
@@ -118,28 +120,31 @@ class BackupStore:
         host, row = self._host, contents.row
         expires_at = "" if post.expires_at in (None, ZERO_TIME) else str(post.expires_at)
         new = NewBackup(post.name, host.now(), expires_at, post.volume_only, post.optimized_storage)
-        try:
-            made_row = transactions.create_backup(row.id, host.member_id(), new)
-            await host.commit(made_row, refusals={"gone": NotFoundError(gone)})
-        except DuplicateError:
-            raise ConflictError(taken) from None
-        made = next((backup.id for backup in self.rows(row) if backup.name == post.name), 0)
         path = self._path(row, post.name)
-        try:
+
+        async def write() -> None:
             self._make_base()
             path.parent.mkdir(mode=0o700, exist_ok=True)
-            async with self._host.packing.turn(caller), self._items(contents, post, path) as items:
+            async with host.packing.turn(caller), self._items(contents, post, path) as items:
                 told = None if report is None else counter("", report, stage="create_backup")
                 await backup_files.write_archive(path, items, self._chosen(post), told)
             check_here()
-            if all(backup.id != made for backup in self.rows(row)):
+            if all(backup.id != made for backup in self.rows(row)):  # its plan has gone with the row
+                await backup_files.remove_archive(path)
                 raise ConflictError(f'Backup "{post.name}" was deleted while it was made')
-        except BaseException:
-            await asyncio.to_thread(path.unlink, missing_ok=True)
-            await self._host.commit(transactions.forget_backup(made))  # whichever volume has it by now
-            with contextlib.suppress(OSError):
-                path.parent.rmdir()
-            raise
+
+        with self._plans.new("backup.create", details={VOLUME: str(row.id), NAME: post.name}) as plan:
+            try:
+                made_row = transactions.create_backup(row.id, host.member_id(), new)
+                outcome = await self._plans.begin(plan, made_row, refusals={"gone": NotFoundError(gone)})
+            except DuplicateError:
+                raise ConflictError(taken) from None
+            made = int(outcome.rows[0][0][0] or 0)
+            try:
+                await self._plans.run(plan, write, subject_id=made)
+            except asyncio.CancelledError:
+                await self._plans.settle("backup", made)
+                raise
 
     def _chosen(self, post: BackupsPost) -> str:
         return post.compression_algorithm or self._algorithm()
@@ -210,7 +215,7 @@ class BackupStore:
             raise ConflictError(f'Backup "{name}" is still being written, or is being removed') from None
         try:
             here = transactions.still_here(row.id, self._host.member_id())
-            idle = Transaction((), tuple(map(plans.alone, users)))
+            idle = Transaction((), tuple(map(alone, users)))
             await self._host.commit(joined(here, idle, transactions.rename_backup(row.id, name, new)), refusals=busy())
         except OutcomeUnknownError:  # `reconcile` removes the name that has no row
             raise
@@ -224,9 +229,7 @@ class BackupStore:
         path = self._base / str(volume_id) / name
         await asyncio.to_thread(path.unlink, missing_ok=True)
         await self._host.commit(transactions.delete_backup(volume_id, name))
-        await asyncio.to_thread(path.unlink, missing_ok=True)  # it may have been finished just before its row went
-        with contextlib.suppress(OSError):
-            path.parent.rmdir()
+        await backup_files.remove_archive(path)  # it may have been finished just before its row went
 
     async def reconcile(self) -> None:
         """Files and rows that lost each other, and unfinished files, go: after a start. Raises ApiError, OSError."""

@@ -66,7 +66,7 @@ def build(
         lazy.built(VolumeSender, tools),
         lazy.built(VolumeSnapshotService, tools),
     )
-    store = BackupStore(host, algorithm)
+    store = BackupStore(host, tools.plans, algorithm)
     backups = lazy.built(VolumeBackupService, tools, life, store)
     schedule = VolumeSchedule(tools, snapshots, store)
     schedule.others.extend(others)

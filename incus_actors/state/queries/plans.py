@@ -17,8 +17,17 @@ from incus_actors.state.reader import Reader, has_table, json_object
 from incus_actors.state.schema import current_version
 
 #: What a plan can be about, and the column that says about which one.
-SUBJECTS: Final = ("instance", "instance_snapshot", "volume", "volume_snapshot", "member", "storage_pool", "network")
-_SINCE_SCHEMA: Final = {"storage_pool": 9, "network": 9}  #: the others came with the table
+SUBJECTS: Final = (
+    "instance",
+    "instance_snapshot",
+    "volume",
+    "volume_snapshot",
+    "backup",
+    "member",
+    "storage_pool",
+    "network",
+)
+_SINCE_SCHEMA: Final = {"storage_pool": 9, "network": 9, "backup": 10}  #: the others came with the table
 #: The step of a plan that is over: its row only says, to the operation that waits for it, what came of it.
 ENDED: Final = "(ended)"
 
@@ -130,6 +139,8 @@ _TITLES: Final = {
     "volume": "SELECT 'volume ' || name FROM storage_volumes WHERE id = ?",
     "volume_snapshot": "SELECT 'snapshot ' || v.name || '/' || s.name FROM storage_volumes_snapshots s"
     " JOIN storage_volumes v ON v.id = s.storage_volume_id WHERE s.id = ?",
+    "backup": "SELECT 'backup ' || v.name || '/' || b.name FROM storage_volumes_backups b"
+    " JOIN storage_volumes v ON v.id = b.storage_volume_id WHERE b.id = ?",
     "member": "SELECT 'member ' || name FROM nodes WHERE id = ?",
     "storage_pool": "SELECT 'storage pool ' || name FROM storage_pools WHERE id = ?",
     "network": "SELECT 'network ' || name FROM networks WHERE id = ?",

@@ -269,7 +269,7 @@ def create_backup(volume_id: int, node_id: int, new: NewBackup) -> Transaction:
         (
             Statement(
                 "INSERT INTO storage_volumes_backups (storage_volume_id, name, creation_date, expiry_date, volume_only,"
-                " optimized_storage) VALUES (?, ?, ?, ?, ?, ?)",
+                " optimized_storage) VALUES (?, ?, ?, ?, ?, ?) RETURNING id",
                 (
                     volume_id,
                     new.name,

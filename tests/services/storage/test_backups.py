@@ -19,6 +19,7 @@ from incus_actors.errors import ApiError, BadRequestError, ConflictError, Forbid
 from incus_actors.model.caller import Caller
 from incus_actors.model.volumes import BackupsPost, SnapshotsPost, VolumesPost
 from incus_actors.services.storage.backup_index import load_index
+from incus_actors.state.queries import plans
 from incus_actors.tasks import spawn
 
 from .volumes_kit import at, listed
@@ -177,6 +178,23 @@ async def test_a_damaged_upload_leaves_nothing(machine):
     root = machine.server.directory / "storage-pools/local"
     assert [p.name for p in (root / "custom").iterdir()] == ["default_v1"]
     assert [p.name for p in (root / "custom-snapshots").iterdir()] == ["default_v1"]
+
+
+async def test_a_backup_is_a_plan_that_is_undone_when_it_is_cancelled(machine, monkeypatch):
+    database, write = machine.volumes.tools.host.database(), backup_files.write_archive
+
+    async def never_over(*given) -> None:
+        await write(*given)
+        await asyncio.Event().wait()
+
+    monkeypatch.setattr(backup_files, "write_archive", never_over)
+    making = spawn(backup(machine, name="b"), name="backup")
+    await until(lambda: list(machine.server.directory.glob("backups/custom/*/b")))
+    assert [plans.title(database, plan) for plan in plans.plans(database)] == ["backup v1/b"]
+    making.cancel()
+    await asyncio.wait({making})
+    assert (plans.plans(database), machine.volumes.backups.all_of(at("v1"))) == ([], [])
+    assert not list(machine.server.directory.glob("backups/custom/*"))
 
 
 async def test_after_a_crash_files_and_rows_find_each_other(machine):

@@ -26,6 +26,7 @@ from incus_actors.drivers.storage.btrfs.quotas import Quotas
 from incus_actors.drivers.storage.generations import DIRECTORY, Generations
 from incus_actors.drivers.storage.path_storage import PathStorage
 from incus_actors.drivers.storage.path_trees import DIRECTORIES
+from incus_actors.drivers.storage.pool_paths import KINDS
 from incus_actors.drivers.storage.pool_threads import listed, on_pool, to_the_end
 from incus_actors.drivers.storage.sizes import too_much
 from incus_actors.drivers.storage.specs import PoolSpec, Usage, VolumeSpec
@@ -301,6 +302,8 @@ class BtrfsStorage(PathStorage):
         """Remove a subvolume with those inside it, or a directory with subvolumes in it."""
         await tools.drop(path)
         await self._quotas.dropped(path)
+        if path.parent.name == KINDS["image"]:  # in half a minute a tenant has many more unpacked, and dropped
+            await in_thread(kernel.freed, path.parent, [], hurry=True)
 
     async def delete_counted(self, volume: VolumeSpec) -> None:
         """See FreesLater."""

@@ -382,3 +382,13 @@ async def test_a_reader_that_is_cancelled_leaves_no_snapshot(driver, pool, monke
     monkeypatch.undo()
     assert reader.cancelled()
     assert subvolumes(driver, pool) == ["custom/default_v"]
+
+
+async def test_the_space_of_a_dropped_image_does_not_wait_for_the_next_commit(driver, pool, image):
+    volume = VolumeSpec(pool, "c1")
+    await driver.create_volume(volume, image)
+    await driver.delete_volume(volume)
+    await driver.delete_image(pool, image.fingerprint)
+    async with asyncio.timeout(10):  # the kernel would look after 30 s
+        while run("btrfs", "subvolume", "list", "-d", driver.pool_path(pool)):
+            await asyncio.sleep(0.05)

@@ -1,22 +1,29 @@
 """Long answers to callers who are limited to projects: each is written in pieces, and waits in the daemon's memory until it was read.
 
-Owns how much of that one caller may have. Used by the middleware for every answer; must never hold up who reads what it asked for.
+Owns how much of that one caller may have, and how many of his lists are made at a time. Used by the middleware for every answer; must never hold up who reads what it asked for.
 """
 
 from __future__ import annotations
 
+import asyncio
 import contextlib
+import weakref
 from collections import Counter
+from collections.abc import AsyncIterator
 from typing import Final
 
 from aiohttp import hdrs, web
 
 from incus_actors.errors import UnavailableError
-from incus_actors.rest.http import yield_turn
+from incus_actors.model.caller import Caller
+from incus_actors.rest.http import RouteSpec, recursion, yield_turn
 
 SHORT_BYTES: Final = 64 << 10  #: as much as a connection has on its way anyway
 PIECE_BYTES: Final = 256 << 10  #: encrypted in a millisecond or two
 UNREAD_BYTES_MAX: Final = 64 << 20  #: of one caller; a single answer may be longer
+LISTS_MAX: Final = (
+    4  #: that are made for one caller at a time: each is in memory a few times before its length is known
+)
 
 
 class Answers:
@@ -25,6 +32,23 @@ class Answers:
     def __init__(self, most: int = UNREAD_BYTES_MAX) -> None:
         self._most = most
         self._unread: Counter[str] = Counter()
+        self._turns: weakref.WeakValueDictionary[tuple[str, bool], asyncio.Semaphore] = weakref.WeakValueDictionary()
+
+    @contextlib.asynccontextmanager
+    async def turn(self, request: web.Request, spec: RouteSpec, requestor: Caller) -> AsyncIterator[None]:
+        """Make an answer in the block, a list when it is its turn. Raises ConnectionResetError if who asked has gone by then."""
+        is_list = spec.collection or spec.path.endswith("/snapshots") or recursion(request)
+        if not (requestor.limited and request.method == hdrs.METH_GET and is_list):
+            yield
+            return
+        # Those that other members ask for have their own turns: two members' lists must not wait for each other.
+        key = requestor.username, bool(requestor.forwarded)
+        turns = self._turns.setdefault(key, asyncio.Semaphore(LISTS_MAX))
+        has_waited = turns.locked()
+        async with turns:
+            if has_waited and request.transport is None:
+                raise ConnectionResetError("the client is gone")
+            yield
 
     async def deliver(self, request: web.Request, response: web.StreamResponse, fingerprint: str) -> None:
         """Return when the caller has read nearly all of a long answer, or has gone. Raises UnavailableError while too many others wait

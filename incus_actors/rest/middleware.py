@@ -299,8 +299,9 @@ def endpoint(spec: RouteSpec, freshness: Freshness, answers: Answers) -> Handler
             gateway.operations.check_room(requestor)
             if spec.project_scoped and spec.grows:
                 check_database_room(gateway.database, project_of(request), changes=request.method != hdrs.METH_POST)
-        await take_turn(request)
-        response = await _answer(request, spec, gateway, requestor)
+        async with answers.turn(request, spec, requestor):
+            await take_turn(request)
+            response = await _answer(request, spec, gateway, requestor)
         if headers and not response.prepared:
             response.headers.update(headers)
         if requestor.limited:

@@ -3,17 +3,19 @@
 from __future__ import annotations
 
 import asyncio
+from pathlib import Path
 
 import pytest
 from aiohttp import web
 from aiohttp.test_utils import TestClient, TestServer, make_mocked_request
+from gateway_kit import client_pair, running_member
 
 from incus_actors.errors import UnavailableError
 from incus_actors.gateway.access import CALLER
 from incus_actors.gateway.turnstile import Turnstile
 from incus_actors.model.caller import Caller
 from incus_actors.rest.answers import PIECE_BYTES, SHORT_BYTES, Answers
-from incus_actors.rest.http import TURNSTILE
+from incus_actors.rest.http import TURNSTILE, RouteSpec, sync
 
 
 class Unread(web.Response):
@@ -78,3 +80,26 @@ async def test_others_have_their_turn_between_the_pieces_of_a_long_answer(monkey
         async with client.head("/") as answer:
             assert answer.headers["Content-Length"] == str(len(body))
     assert turns == ["tenant"] * 2 * (len(body) // PIECE_BYTES - 1)
+
+
+async def test_few_lists_of_a_tenant_are_in_the_making_at_a_time(tmp_path: Path):
+    """Eighty at once were gigabytes before the first one's length was known."""
+    making, counts = set[int](), list[int]()
+
+    async def slowly(request: web.Request) -> web.StreamResponse:
+        making.add(id(request))
+        counts.append(len(making))
+        await asyncio.sleep(0.1)
+        making.remove(id(request))
+        return sync([])
+
+    route = RouteSpec("GET", "/1.0/things", slowly, project_scoped=True, collection="of project")
+    async with running_member(tmp_path / "m1", [route]) as member:
+        pair = client_pair(tmp_path / "clients", "limited")
+        member.database.add_project("blue")
+        member.database.add_certificate(pair.certificate_pem, 1, projects=["blue"])
+        member.gateway.access.refresh()
+        async with member.tls_session(pair) as session:
+            answers = await asyncio.gather(*(session.get("/1.0/things?project=blue") for _ in range(10)))
+    assert [answer.status for answer in answers] == [200] * 10
+    assert max(counts) <= 4

@@ -1,4 +1,4 @@
-"""Works on root file systems: changes owners for a new id map, measures, asks whether idmapped mounts work.
+"""Works on root file systems: changes owners for a new id map, measures, removes subvolumes, asks whether idmapped mounts work.
 
 Owns blocking walks over trees that belong to instances. Executed by the lxc and storage drivers as root; must
 never follow a symbolic link nor leave the directory that it was given.
@@ -10,13 +10,14 @@ never follow a symbolic link nor leave the directory that it was given.
 import contextlib
 import ctypes
 import errno
+import fcntl
 import os
 import stat
 import struct
 import sys
 
 sys.path.insert(0, os.path.dirname(__file__))  # noqa: PTH120
-from conversation import receive, send, send_fields  # type: ignore[import-not-found]
+from conversation import receive, send  # type: ignore[import-not-found]
 
 _CLONE_NEWUSER = 0x10000000
 _SUBVOLUME_INODE = 256  #: of the root of each
@@ -184,17 +185,59 @@ def usage(control: int, request: dict[str, str]) -> None:
 
 
 def subvolumes(control: int, request: dict[str, str]) -> None:
-    """Tell the subvolumes of btrfs in a tree."""
-    found: list[str] = []
-    stack = [request["path"]]
-    while stack:
-        with os.scandir(stack.pop()) as entries:
-            for entry in entries:
-                if entry.is_dir(follow_symlinks=False):
-                    stack.append(entry.path)
-                    if entry.stat(follow_symlinks=False).st_ino == _SUBVOLUME_INODE:
-                        found.append(entry.path)
-    send_fields(control, [(path, "") for path in found])
+    """Remove the subvolumes of btrfs in a tree, however deep. `destroy` and `set_flags` are the numbers of the kernel's calls.
+
+    Raises OSError, also for a directory that is moved meanwhile.
+    """
+    flags, destroy, count = os.O_RDONLY | os.O_DIRECTORY | os.O_NOFOLLOW, int(request["destroy"]), 0
+    here = os.open(request["path"], flags)
+    way = [
+        ("", os.fstat(here), directories_in(here))
+    ]  #: from the top to here, each with what is still to be seen in it
+    while len(way) > 1 or way[0][2]:
+        name, known, left = way[-1]
+        if not left:
+            way.pop()
+            here = step(here, "..", way[-1][1])
+            if known.st_ino == _SUBVOLUME_INODE:
+                count += destroyed(here, name, destroy)
+            continue
+        name = left.pop()
+        found = os.stat(name, dir_fd=here, follow_symlinks=False)
+        if found.st_ino == _SUBVOLUME_INODE and destroyed(here, name, destroy):
+            count += 1
+        elif found.st_ino == _SUBVOLUME_INODE or found.st_dev == known.st_dev:  # else something is mounted there
+            here = step(here, name, found)
+            if found.st_ino == _SUBVOLUME_INODE:  # nothing leaves one that is read-only
+                fcntl.ioctl(here, int(request["set_flags"]), bytes(8))
+            way.append((name, found, directories_in(here)))
+    send(control, count=str(count))
+
+
+def directories_in(directory: int) -> list[str]:
+    """Return their names."""
+    with os.scandir(directory) as entries:
+        return [entry.name for entry in entries if entry.is_dir(follow_symlinks=False)]
+
+
+def step(here: int, name: str, expected: os.stat_result) -> int:
+    """Return the descriptor of a directory for that of the one above or below it. Raises OSError if it is not the expected one."""
+    there = os.open(name, os.O_RDONLY | os.O_DIRECTORY | os.O_NOFOLLOW, dir_fd=here)
+    os.close(here)
+    if not os.path.samestat(os.fstat(there), expected):
+        raise OSError(errno.ESTALE, "a directory was moved meanwhile")
+    return there
+
+
+def destroyed(directory: int, name: str, call: int) -> bool:
+    """Remove a subvolume; return False if there are others in it. The kernel takes a name, and follows no link. Raises OSError."""
+    try:
+        fcntl.ioctl(directory, call, bytearray(struct.pack("=q4088s", 0, os.fsencode(name))))
+    except OSError as error:
+        if error.errno != errno.ENOTEMPTY:
+            raise
+        return False
+    return True
 
 
 def main() -> None:

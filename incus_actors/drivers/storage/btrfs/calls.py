@@ -59,7 +59,8 @@ def _number(direction: int, call: int, size: int) -> int:
 
 
 _SNAPSHOT: Final = _number(_WRITES, 23, _SNAPSHOT_ARGUMENTS.size)
-_DESTROY: Final = _number(_WRITES, 15, _DESTROY_ARGUMENTS.size)
+DESTROY: Final = _number(_WRITES, 15, _DESTROY_ARGUMENTS.size)
+SET_FLAGS: Final = _number(_WRITES, 26, 8)
 _SEND: Final = _number(_WRITES, 38, _SEND_ARGUMENTS.size)
 _ABOUT: Final = _number(_READS, 60, _INFO_BYTES)
 _SEARCH: Final = _number(_WRITES | _READS, 17, _SEARCH_ARGUMENTS.size)
@@ -140,7 +141,7 @@ def destroy(path: Path) -> None:
     parent = os.open(path.parent, os.O_RDONLY | os.O_DIRECTORY)
     try:
         data = _DESTROY_ARGUMENTS.pack(0, os.fsencode(path.name))
-        _call(parent, _DESTROY, data, _DESTROY_ARGUMENTS.size, path)
+        _call(parent, DESTROY, data, _DESTROY_ARGUMENTS.size, path)
     finally:
         os.close(parent)
 

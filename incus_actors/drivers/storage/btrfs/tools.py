@@ -175,28 +175,21 @@ async def delete_subvolume(path: Path) -> None:
     except DriverError:
         if not await on_pool(path.exists):
             return
-        inner = await subvolumes_below(path)
-        if not inner:
+        if not await delete_inner(path):
             raise
-        await delete_inner(path, inner)
         await in_thread(kernel.destroy, path)
 
 
 async def _drop_directory(path: Path) -> None:
-    await delete_inner(path, await subvolumes_below(path))
+    await delete_inner(path)
     await remove_tree(path)
 
 
-async def delete_inner(top: Path, inner: list[Path]) -> None:
-    """Remove subvolumes in a tree that somebody may still have open: a link that takes a directory's place leads nowhere."""
-    for found in inner:
-        await commands.run("btrfs", "subvolume", "delete", str(found), within=commands.Within(writes=(top,)))
-
-
-async def subvolumes_below(top: Path) -> list[Path]:
-    """Return the subvolumes in a tree, the deepest first. A helper looks: who has the tree open can hold its directories. Raises DriverError."""
+async def delete_inner(top: Path) -> int:
+    """Remove the subvolumes in a tree; return how many they were. A helper does, through descriptors: who has the tree open can hold its
+    directories or put links in their place, and paths in it may be longer than any that the kernel takes. Raises DriverError."""
+    fields = [("path", str(top)), ("destroy", str(kernel.DESTROY)), ("set_flags", str(kernel.SET_FLAGS))]
     try:
-        found = await run_helper("rootfs_helper", ["subvolumes"], [("path", str(top))], timeout_s=WALK_S)
+        return int((await run_helper("rootfs_helper", ["subvolumes"], fields, timeout_s=WALK_S))["count"])
     except TimeoutError:
         raise DriverError(f"{top} can't be looked through: an instance may hold a directory of it") from None
-    return sorted((Path(path) for path in found), key=lambda path: -len(path.parts))

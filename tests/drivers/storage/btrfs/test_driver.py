@@ -271,14 +271,31 @@ async def test_subvolumes_inside_an_instance_go_with_it(driver, pool):
 
 
 async def test_a_link_in_place_of_a_directory_costs_no_other_volume(driver, pool):
-    """Who has an instance's files open may exchange them between the look for subvolumes and their removal."""
+    """Who has an instance's files open may put one there at any time."""
     victim = await driver.create_volume(VolumeSpec(pool, "victim"))
     path = await driver.create_volume(VolumeSpec(pool, "c1"))
     (path / "rootfs/a").symlink_to(victim.parent)
-    assert await tools.subvolumes_below(path) == []
-    with pytest.raises(DriverError):
-        await tools.delete_inner(path, [path / "rootfs/a/victim"])
+    assert await tools.delete_inner(path) == 0
     assert victim.is_dir()
+
+
+@pytest.mark.parametrize("is_subvolume", [True, False])
+async def test_a_tree_goes_however_long_its_paths_are(driver, pool, is_subvolume):
+    """What a failed copy had brought stayed for ever. Tenants can make subvolumes, too, and make them read-only."""
+    top = driver.pool_path(pool) / "containers/.incoming-x"
+    if is_subvolume:
+        await driver.make_tree(top)
+    top.mkdir(exist_ok=True)
+    for name in ("t", "t/ro", "t/ro/inner"):
+        run("btrfs", "subvolume", "create", top / name)
+    run("btrfs", "property", "set", top / "t/ro", "ro", "true")
+    for _ in range(25):
+        (top / "u").mkdir()
+        (top / "t").rename(top / "u" / ("0" * 200))
+        (top / "u").rename(top / "t")
+    await driver.drop_tree(top)
+    assert not top.exists()
+    assert subvolumes(driver, pool) == []
 
 
 async def test_a_snapshot_that_is_being_sent_keeps_its_name_until_it_can_go(driver, pool):

@@ -63,5 +63,5 @@ async def test_a_tree_that_an_instance_holds_costs_no_thread(tmp_path, monkeypat
         stuck_kit.held(tmp_path / "notes", tmp_path / "volume/a"),
         pytest.raises(DriverError, match="an instance may hold a directory of it"),
     ):
-        await tools.subvolumes_below(tmp_path / "volume")
-    assert await tools.subvolumes_below(tmp_path / "volume") == []
+        await tools.delete_inner(tmp_path / "volume")
+    assert await tools.delete_inner(tmp_path / "volume") == 0

@@ -41,6 +41,7 @@ ARCHITECTURES = {
 BLOCK = 512
 AT_ONCE = 1 << 18
 DISK = "rootfs.img"  #: of a virtual machine, in an archive that holds everything
+EMPTY_BYTES_MAX = 64 << 10  #: a larger one may be both files of a split image: bzip2 overlooks what follows its data
 DISK_BYTES_MAX = 1 << 44
 SQUASHFS_ROOT = "squashfs-root/"  #: what unsquashfs writes before each name
 
@@ -50,11 +51,11 @@ class InvalidImageError(Exception):
 
 
 class Tail:
-    """A stream that remembers its last block and counts: a good tar ends in zeros, a bomb never ends."""
+    """A stream that counts, and remembers where its zeros began: a good tar ends in zeros, a bomb never ends."""
 
     def __init__(self, source: IO[bytes], check: Any) -> None:
         self.source = source
-        self.last = b""
+        self.zeros_from = 0
         self.total = 0
         self.check = check
 
@@ -62,7 +63,8 @@ class Tail:
         """Return up to `size` bytes."""
         data = self.source.read(size)
         if data:
-            self.last = (self.last + data)[-BLOCK:] if len(data) < BLOCK else data[-BLOCK:]
+            if filled := len(data.rstrip(b"\0")):
+                self.zeros_from = self.total + filled
             self.total += len(data)
             self.check(self.total)
         return data
@@ -137,7 +139,8 @@ class Archive:
             raise InvalidImageError("Invalid image: the archive is broken or truncated") from None
         while tail.read(AT_ONCE):
             pass
-        if not self.names or tail.last.strip(b"\0"):
+        # With more behind its end, the bytes of another image could be cut elsewhere into two files: the same fingerprint
+        if not self.names or tail.zeros_from > min(archive.offset, tail.total - BLOCK):
             raise InvalidImageError("Invalid image: the archive is broken or truncated")
 
     def keep_metadata(self, archive: tarfile.TarFile, entry: tarfile.TarInfo) -> None:
@@ -406,6 +409,8 @@ def validate(fields: Fields) -> Fields:
     elif not split:
         if not metadata.has_inside:
             raise InvalidImageError("Invalid image: there is no rootfs in it")
+        if isinstance(metadata, Archive) and not metadata.files_inside and metadata.size > EMPTY_BYTES_MAX:
+            raise InvalidImageError("Invalid image: its rootfs is empty")
     elif metadata.files_inside:  # the second archive would be unpacked through what the first has put there
         raise InvalidImageError("Invalid image: there is a rootfs in the metadata of a split image")
     elif one["rootfs_kind"] == "squashfs":

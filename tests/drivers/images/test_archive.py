@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
+import bz2
 import io
+import os
 import shutil
 import struct
 import subprocess
@@ -381,3 +383,21 @@ async def test_a_yaml_bomb_ends(tmp_path: Path) -> None:
     path = Builder(METADATA + b"bomb:\n" + b"\n".join(b"  " + line for line in lines) + b"\n").write(tmp_path / "image")
     with pytest.raises(BadRequestError, match="can't be parsed"):  # whoever reads it in an instance would unfold it
         await validate(path, None)
+
+
+async def test_the_bytes_of_a_split_image_are_no_image_when_they_are_cut_elsewhere(tmp_path: Path) -> None:
+    """It would have the same fingerprint, and members keep the files of whoever came first for all projects."""
+    metadata = Builder().data()
+    rootfs = Builder(None, rootfs=False).file("a", bytes(512)).file("b", os.urandom(100_000)).data()
+
+    async def check(*parts: bytes) -> None:
+        paths = [tmp_path / str(number) for number in range(len(parts))]
+        for path, part in zip(paths, parts, strict=True):
+            path.write_bytes(part)
+        await validate(paths[0], paths[1] if paths[1:] else None)
+
+    await check(metadata, rootfs)
+    await check(metadata)  # as an instance without files is published
+    for parts in ([metadata + rootfs], [metadata + rootfs[:1024], rootfs[1024:]], [bz2.compress(metadata) + rootfs]):
+        with pytest.raises(BadRequestError, match="Invalid image"):
+            await check(*parts)

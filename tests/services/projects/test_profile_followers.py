@@ -143,8 +143,8 @@ async def test_root_disks_have_the_size_that_their_profile_says(two, monkeypatch
         f"{HEAD} - Project: default, Instance: c2: there is more in it\n"
     )
     assert sizes == {"c1": [9 << 30, 1 << 30], "c2": [9 << 30]}
-    # The second one still has its 9 GiB, and counts as that.
-    await two[0].execute("INSERT INTO projects_config (project_id, key, value) VALUES (1, 'limits.disk', '11GiB')")
+    # The second one still has its 9 GiB, and counts as that. A MiB is for the image.
+    await two[0].execute("INSERT INTO projects_config (project_id, key, value) VALUES (1, 'limits.disk', '11265MiB')")
     one = InstancesPost(name="c3", source=InstanceSource(type="none"))
     creator = two[0].instances.creator
     await creator.create(creator.check("default", one), ignore)

@@ -48,7 +48,7 @@ from incus_actors.actors.storage.messages import (
     VolumeUsage,
 )
 from incus_actors.actors.storage.pool_watch import PoolWatch
-from incus_actors.actors.storage.unpacked import UnpackedImages
+from incus_actors.actors.storage.unpacked import UnpackedImages, check_origin
 from incus_actors.domain.project_rules import restricted
 from incus_actors.drivers.base import DriverError
 from incus_actors.drivers.images.base import ImageFiles
@@ -57,6 +57,7 @@ from incus_actors.drivers.storage.dir import DirStorage
 from incus_actors.drivers.storage.path_trees import PathTrees
 from incus_actors.drivers.storage.pool_paths import PoolPaths
 from incus_actors.drivers.storage.pool_threads import on_pool
+from incus_actors.drivers.storage.sizes import own_size
 from incus_actors.drivers.storage.specs import PoolSpec, VolumeSpec
 from incus_actors.errors import UNREADABLE, ApiError, BadRequestError, MemberError
 from incus_actors.state.queries import images as image_queries
@@ -179,7 +180,7 @@ class StorageActor(Actor):
             case ActivateVolume(volume):
                 return self._alone(self._driver(volume.pool).activate_volume(volume), volume)
             case ResizeVolume(volume, size):
-                return self._alone(self._driver(volume.pool).resize_volume(volume, size), volume)
+                return self._alone(self._resize(volume, size), volume)
             case VolumeUsage(volume):
                 return self._driver(volume.pool).volume_usage(volume)
             case CopyVolume(source, target):
@@ -240,9 +241,15 @@ class StorageActor(Actor):
                     path = await driver.create_volume(volume, image, progress=message.progress)
                 else:
                     path = await driver.create_from_tree(volume, image, tree)
+                await check_origin(self._host, driver, volume, own_size(volume))  # who asked takes the volume back
                 if driver.caches_images:
                     await self._remember_image(volume.pool, image)
         return path
+
+    async def _resize(self, volume: VolumeSpec, size: int) -> None:
+        driver = self._driver(volume.pool)
+        await check_origin(self._host, driver, volume, size)
+        await driver.resize_volume(volume, size)
 
     async def _copy(self, message: CopyVolume) -> None:
         driver = self._driver(message.target.pool)

@@ -15,7 +15,8 @@ from msgspec.structs import replace
 from incus_actors.actors.host import Host, ImagePins
 from incus_actors.actors.storage.open_files import limit_of
 from incus_actors.drivers.images.base import ImageFiles
-from incus_actors.drivers.storage.base import StorageDriver
+from incus_actors.drivers.storage.base import KeepsOrigin, StorageDriver
+from incus_actors.drivers.storage.sizes import too_much
 from incus_actors.drivers.storage.specs import VolumeSpec
 from incus_actors.errors import ApiError
 from incus_actors.state.queries import images as image_queries
@@ -23,6 +24,14 @@ from incus_actors.state.queries import volumes as volume_queries
 from incus_actors.state.transactions import volumes as transactions
 
 _log = logging.getLogger(__name__)
+
+
+async def check_origin(host: Host, driver: StorageDriver, volume: VolumeSpec, size: int) -> None:
+    """Raise MemberError if a volume of this size would keep a larger image in its pool: tiny clones of many images would fill that."""
+    if not size or not isinstance(driver, KeepsOrigin) or limit_of(host, volume) is None:
+        return
+    if (kept := await driver.origin_bytes(volume)) > size:
+        raise too_much(volume, kept)
 
 
 class UnpackedImages:

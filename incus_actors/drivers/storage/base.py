@@ -222,3 +222,11 @@ class FreesLater(Protocol):
 
     async def keeps_within(self, pool: PoolSpec, project: str, most_bytes: int) -> bool:
         """Return whether a project's deleted volumes can take so much at most, after some seconds if not. Raises DriverError."""
+
+
+@runtime_checkable
+class KeepsOrigin(Protocol):
+    """A StorageDriver whose clones keep all of their image in the pool, even a deleted one, and whose quotas don't count it."""
+
+    async def origin_bytes(self, volume: VolumeSpec) -> int:
+        """Return how much a volume keeps so, 0 if it is no clone. Raises DriverError."""

@@ -10,7 +10,7 @@ from instance_kit import machines, until
 
 from incus_actors.drivers.images import unpack
 from incus_actors.errors import ApiError, MemberError
-from incus_actors.model.instances import InstanceSource
+from incus_actors.model.instances import InstancePatch, InstanceSource
 from incus_actors.model.volumes import VolumesPost
 from incus_actors.services.images import images
 from incus_actors.services.projects import guard
@@ -82,6 +82,20 @@ async def test_unpacked_images_stay_as_far_as_they_fit(machine, monkeypatch):
     with pytest.raises(MemberError, match="too small"):
         await machine.create(devices=root("100KiB"))
     assert await unpacked() == {known["b"], known["c"]}
+
+
+async def test_a_clone_is_no_smaller_than_the_image_that_it_keeps(machine, monkeypatch):
+    async def origin_bytes(_volume) -> int:
+        return 200 << 10
+
+    monkeypatch.setattr(machine.storage, "origin_bytes", origin_bytes, raising=False)
+    await machine.add_image()
+    with pytest.raises(MemberError, match="can't have a size of 100KiB"):
+        await machine.create(devices=root("100KiB"))
+    assert not machine.volume("c1").exists()
+    await machine.create(devices=root("300KiB"))
+    with pytest.raises(ApiError, match="can't have a size of 100KiB"):
+        await machine.instances.life.patch("default", "c1", InstancePatch(devices=root("100KiB")))
 
 
 def output(size: int, *, ends: bool = True) -> asyncio.StreamReader:

@@ -178,6 +178,11 @@ class ZfsStorage(ZfsPools):
         found = await tools.numbers(self.dataset(volume), "used", "quota")
         return Usage(used_bytes=found["used"], total_bytes=found["quota"])
 
+    async def origin_bytes(self, volume: VolumeSpec) -> int:
+        """See KeepsOrigin."""
+        origin = await tools.value(self.dataset(volume), "origin")
+        return (await tools.numbers(origin, "referenced"))["referenced"] if "@" in origin else 0
+
     async def counted(self, volume: VolumeSpec) -> Usage | None:
         """Return None: only a program could tell."""
         return None

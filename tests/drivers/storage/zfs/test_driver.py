@@ -102,6 +102,7 @@ async def test_the_second_instance_of_an_image_is_a_clone(driver, pool, image):
     await driver.delete_image(pool, image.fingerprint)  # clones keep it, aside
     await driver.delete_image(pool, image.fingerprint)
     assert await driver.cached_images(pool) == []
+    assert await driver.origin_bytes(VolumeSpec(pool, "c1")) > 100_000
     await driver.create_volume(VolumeSpec(pool, "c3"), image)
     for name in ("c1", "c2", "c3"):
         await driver.delete_volume(VolumeSpec(pool, name))

@@ -91,6 +91,7 @@ class Follower(Struct):
     placed: str
     has: frozenset[str] = frozenset()
     ask: bool = True
+    seeding: bool = False  #: as its row says
     heard: bool = False  #: it has said so at least once
     sending: tuple[Part, ...] = ()
     failures: int = 0
@@ -151,6 +152,7 @@ class Chain(Struct, eq=False):
                     self._found = frozenset(self.own)
             else:
                 known.placed = since
+            self.followers[member].seeding = state == "seeding"
 
     # --- the volume -----------------------------------------------------------------------------------------
 
@@ -217,12 +219,8 @@ class Chain(Struct, eq=False):
         kept = [name for name in own if name in has]  # in the order of their making
         before, parts = newest(has) or (kept[-1] if kept else min(has, default="")), []
         lacking = [name for name in own if name in self.own and name not in has]
-        if (
-            self.any_order and not follower.newest
-        ):  # a first copy gets what others have: any two can go on by differences
-            lacking += sorted(
-                (name for name in self._wanted() & self.own - {self.last} if newest([name])), key=position
-            )
+        if self.any_order and (follower.seeding or not follower.newest):
+            lacking += self._between(follower.newest)
         if self.last and self.last not in has:
             lacking.append(self.last)
         for name in lacking:
@@ -234,6 +232,11 @@ class Chain(Struct, eq=False):
         known = frozenset[str]() if follower.whole else follower.has
         others = [name for name in self.snapshots.values() if volume_in(name) and name in self.own - known]
         return (*parts, *(Part(name, self.last) for name in others))  # by then it has the volumes themselves
+
+    def _between(self, had: str) -> list[str]:
+        """Return the generations that are kept for others, behind `had` and before the last. With them a first copy can send anybody a difference."""
+        kept = self._wanted() & self.own - {self.last}
+        return sorted((name for name in kept if position(name) > position(had)), key=position)
 
     def base_of(self, member: int) -> str:
         """Return the generation whose attached volumes a member can build on, "" for none."""

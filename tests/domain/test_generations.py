@@ -266,6 +266,15 @@ def test_a_first_copy_gets_what_one_has_that_is_away() -> None:
     assert one.kept_by(3) == [first, last]
 
 
+def test_a_first_copy_that_breaks_off_gets_the_rest_of_what_others_have() -> None:
+    older = [f"{KEY}@2.{number}-a" for number in (9, 10)]
+    one = Chain(KEY, 3, "tag", set(older), any_order=True)
+    one.assign({2: ("kept", "t0"), 3: ("seeding", "t0")})
+    last = capture(one, 1000)
+    one.told(3, older[:1])
+    assert one.pending(3) == (Part(older[1], older[0]), Part(last, older[1]))
+
+
 def test_a_member_with_a_new_id_needs_only_a_difference() -> None:
     """What it had was removed here before it was asked."""
     chain = Chain("1-a", 0, "x", set())

@@ -113,7 +113,7 @@ class LeaseKeeper:
             await asyncio.sleep(LOOK_S)
 
     async def _admitted(self, record: InstanceRecord, spec: InstanceSpec, *, wanted: bool, late: bool) -> bool:
-        """Return whether it may start now. Raises as `admit`, for want of contact only when it is `late`."""
+        """Return whether it may start now. Raises as `admit`, for want of contact or of a guard only when it is `late`."""
         holder = self._holder
         self._soon()
         async with self._telling:
@@ -128,22 +128,24 @@ class LeaseKeeper:
                 if error.given or late:
                     raise UnavailableError(str(error)) from None
                 return False
-            await self._prepare(holder, record, spec, line, wanted=wanted)
-            return True
+            problem = await self._prepare(holder, record, spec, line, wanted=wanted)
+            if problem and (late or (self._guarded is not None and self._guarded.answers)):
+                raise DriverError(f"The instance can't be guarded: {problem}")
+            return not problem  # a guard that has just died is started again
 
     async def _prepare(
         self, holder: Holder, record: InstanceRecord, spec: InstanceSpec, line: Line, *, wanted: bool
-    ) -> None:
-        """Have a group that the guard knows, or none if nobody could take the instance over."""
+    ) -> str:
+        """Have a group that the guard knows, or none if nobody could take the instance over; return why that can't be."""
         assert self._guarded is not None
         if line is None and not wanted and not self._guarded.has_group(record):
             holder.ended(record.id)
-            return
+            return ""
         problems = await self._guarded.take(record, spec, line)
         holder.doubt(problems)
         if record.id in problems:
             holder.ended(record.id)
-            raise DriverError(f"The instance can't be guarded: {problems[record.id]}")
+        return problems.get(record.id, "")
 
     async def expect(self, instance_id: int, spec: InstanceSpec) -> None:
         """See LeaseGate."""

@@ -32,9 +32,10 @@ def test_everything_holds_in_many_seeds() -> None:
     assert sum(one.taken_over for one in found) > 100
 
 
-@pytest.mark.parametrize("seed", [2998, 6540, DAEMONS + 286])
+@pytest.mark.parametrize("seed", [2998, 6540, DAEMONS + 286, DAEMONS + 1037, DAEMONS + 1430])
 def test_seeds_that_have_found_something(seed: int) -> None:
-    """Leases that became shorter and longer again within a moment; a guard that ended while its new daemon waited for a quorum."""
+    """Leases that became shorter and longer again within a moment; a guard that ended while its new daemon waited for a quorum; a first copy
+    that broke off; an instance that arrived when the guard had just died."""
     assert run_seed(seed).violation == ""
 
 

@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import contextlib
 import logging
+from collections import Counter
 from collections.abc import AsyncIterator, Callable, Mapping, Sequence
 from datetime import UTC, datetime
 from typing import TYPE_CHECKING, Any
@@ -97,6 +98,7 @@ class ImageService:
         self._members = members
         self._listed: dict[str | None, list[Image]] = {}
         self._listed_at: object = None
+        self._coming: Counter[str] = Counter()  #: bytes of uploads that have no row yet, by project
         self.secrets = ImageSecrets(host.directory)
         self.aliases = ImageAliasService(host)
         self.requests = ImageRequests(host, self)
@@ -182,8 +184,12 @@ class ImageService:
 
         Raises BadRequestError, ConflictError with what the operation shows.
         """
-        sizes = _Counted(lambda size: project_guard.check_image(self._host.database(), upload.project, size))
+        project = upload.project
+        sizes = _Counted(
+            self._coming, project, lambda size: project_guard.check_image(self._host.database(), project, size)
+        )
         with contextlib.ExitStack() as held:
+            held.callback(sizes.end)
 
             async def accept(fingerprint: str) -> None:
                 held.enter_context(self._host.pins.hold(fingerprint))
@@ -358,20 +364,28 @@ class ImageService:
 
 
 class _Counted:
-    """Counts the bytes that pass. Now and then `check(size_bytes)` may raise: what can't be kept isn't written to its end."""
+    """Counts the bytes of one upload, also among all that are `coming` for its project. Now and then `check` is told of those, and may
+    raise: what can't be kept isn't written to its end."""
 
-    def __init__(self, check: Callable[[int], object]) -> None:
+    def __init__(self, coming: Counter[str], project: str, check: Callable[[int], object]) -> None:
+        self._coming = coming
+        self._project = project
         self._check = check
-        self._checked = self.size_bytes = 0
+        self.size_bytes = 0
 
     async def of(self, chunks: AsyncIterator[bytes]) -> AsyncIterator[bytes]:
         """Yield the same."""
         async for chunk in chunks:
+            before = self._coming[self._project]
+            if (before + len(chunk)) // LOOK_EVERY_BYTES > before // LOOK_EVERY_BYTES:
+                self._check(before + len(chunk))
+            self._coming[self._project] += len(chunk)
             self.size_bytes += len(chunk)
-            if self.size_bytes - self._checked >= LOOK_EVERY_BYTES:
-                self._checked = self.size_bytes
-                self._check(self.size_bytes)
             yield chunk
+
+    def end(self) -> None:
+        """It has its row, or is gone."""
+        self._coming -= Counter({self._project: self.size_bytes})
 
 
 def for_strangers(image: Image) -> Image:

@@ -101,7 +101,9 @@ class InstanceRequests:
                 return await pass_on(member, archive)
         imports.check(project, name, pool)
         restore = partial(imports.restore, project, name, pool, caller=caller, limited=caller.limited, target=target)
-        return Job("Restoring backup", await imports.take(archive, restore), _about(project, name), may_cancel=True)
+        return Job(
+            "Restoring backup", await imports.take(archive, restore, project), _about(project, name), may_cancel=True
+        )
 
     # --- one ------------------------------------------------------------------------------------------------
 

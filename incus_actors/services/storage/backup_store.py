@@ -20,6 +20,7 @@ from incus_actors.actors.instances.disks import still
 from incus_actors.actors.plans.plans import Plans, busy
 from incus_actors.actors.storage.plans import NAME, VOLUME
 from incus_actors.consensus.commit import DuplicateError
+from incus_actors.domain.project_limits import disk_limit
 from incus_actors.drivers.base import DriverError
 from incus_actors.drivers.disk_room import with_room
 from incus_actors.drivers.storage import backup_files
@@ -29,12 +30,20 @@ from incus_actors.drivers.storage.path_storage import tar_of
 from incus_actors.drivers.storage.pool_threads import on_pool
 from incus_actors.drivers.storage.sizes import disk_at
 from incus_actors.drivers.storage.specs import VolumeSpec
-from incus_actors.errors import ApiError, BadRequestError, ConflictError, NotFoundError, OutcomeUnknownError
+from incus_actors.errors import (
+    ApiError,
+    BadRequestError,
+    ConflictError,
+    MemberError,
+    NotFoundError,
+    OutcomeUnknownError,
+)
 from incus_actors.model.caller import Caller
 from incus_actors.model.instances import ZERO_TIME
 from incus_actors.model.transaction import Transaction, joined
 from incus_actors.model.volumes import BackupsPost
 from incus_actors.services.progress import Report, counter
+from incus_actors.services.projects.guard import config_of
 from incus_actors.state.queries import volumes as queries
 from incus_actors.state.queries.volumes import BackupRow, VolumeRow
 from incus_actors.state.transactions import volumes as transactions
@@ -68,6 +77,7 @@ class BackupStore:
         self._host = host
         self._plans = plans
         self._algorithm = algorithm
+        self._uploads: dict[str, dict[Path, int]] = {}  #: how large they are, by project
         self._reading = asyncio.Lock()
         self._base = backup_files.kept_at(host.directory, 0).parent
 
@@ -253,18 +263,31 @@ class BackupStore:
         async with self._reading:
             return await asyncio.to_thread(load, *files)
 
-    async def save_upload(self, chunks: AsyncIterator[bytes]) -> Path:
-        """Write an upload into a file; whoever gets it removes it. Raises DriverError when there is no room, and what `chunks`
-        raises."""
+    async def save_upload(self, chunks: AsyncIterator[bytes], project: str = "") -> Path:
+        """Write an upload for a project into a file; whoever gets it removes it. Raises DriverError when there is no room, MemberError
+        when the project has none, and what `chunks` raises."""
         self._make_base()
         path = self._base / f"{UPLOAD}{self._host.clock_ns()}"
+        limit = disk_limit(config_of(self._host.database(), project))
         try:
             with _storing():
-                await save(chunks, path)
+                await save(chunks if limit is None else self._within(chunks, path, project, limit), path)
         except BaseException:
             path.unlink(missing_ok=True)
             raise
         return path
+
+    async def _within(self, chunks: AsyncIterator[bytes], path: Path, project: str, limit: int) -> AsyncIterator[bytes]:
+        """Yield what is written to `path`, while all uploads of a project that still lie here are no more than its limit."""
+        sizes = self._uploads.setdefault(project, {})
+        async for chunk in chunks:
+            if path not in sizes or sum(sizes.values()) + len(chunk) > limit:
+                for gone in [one for one in sizes if not one.exists()]:
+                    del sizes[gone]
+            if sum(sizes.values()) + len(chunk) > limit:
+                raise MemberError(f'The uploads of project "{project}" are larger together than its "limits.disk"')
+            sizes[path] = sizes.get(path, 0) + len(chunk)
+            yield chunk
 
     async def in_passing(self, chunks: AsyncIterator[bytes]) -> AsyncGenerator[bytes, None]:
         """Yield an upload that is kept nowhere. Raises as `save_upload`: what it becomes may be on the same disk."""

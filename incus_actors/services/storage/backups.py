@@ -119,9 +119,9 @@ class VolumeBackupService:
 
     # --- volumes out of archives ----------------------------------------------------------------------------
 
-    async def take(self, chunks: AsyncIterator[bytes], restore: uploads.Use) -> uploads.Run:
+    async def take(self, chunks: AsyncIterator[bytes], restore: uploads.Use, project: str = "") -> uploads.Run:
         """Return what the operation of an import has to do, once everything has come. It is unpacked while it comes, if it can be."""
-        return await uploads.take(self.store, chunks, restore, passes)
+        return await uploads.take(self.store, chunks, restore, passes, project)
 
     async def import_backup(
         self,

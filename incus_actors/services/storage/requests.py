@@ -96,8 +96,8 @@ class VolumeRequests:
             async def restore(upload: Path | ArrivingArchive, _report: Report) -> None:
                 await backups.import_backup(pool, project, name, upload, caller, limited=caller.limited)
 
-            return Job("Restoring custom volume backup", await backups.take(archive, restore), about)
-        path = await backups.save_upload(archive)  # its size has to be known first
+            return Job("Restoring custom volume backup", await backups.take(archive, restore, project), about)
+        path = await backups.save_upload(archive, project)  # its size has to be known first
 
         async def make() -> None:
             try:

@@ -24,13 +24,13 @@ Run = Callable[[Report], Awaitable[None]]
 
 
 async def take(
-    store: BackupStore, chunks: AsyncIterator[bytes], use: Use, passes: Callable[[bytes, bytes], bool]
+    store: BackupStore, chunks: AsyncIterator[bytes], use: Use, passes: Callable[[bytes, bytes], bool], project: str
 ) -> Run:
     """Return what the operation has to do for an upload, all of which has come by then. `passes` says of an index, and of the name after it,
     whether that is enough to begin. Raises DriverError when there is no room, and what `chunks` raises."""
     whole, beginning = await look(chunks)
     if beginning is None or not await _is_enough(store, passes, beginning.index, beginning.follows):
-        path = await store.save_upload(whole)
+        path = await store.save_upload(whole, project)
 
         async def use_file(report: Report) -> None:
             try:

@@ -10,6 +10,7 @@ from instance_kit import machines, until
 
 from incus_actors.drivers.images import unpack
 from incus_actors.errors import ApiError, MemberError
+from incus_actors.model.caller import Caller
 from incus_actors.model.instances import InstancePatch, InstanceSource
 from incus_actors.model.volumes import VolumesPost
 from incus_actors.services.images import images
@@ -54,6 +55,35 @@ async def test_an_upload_ends_where_the_room_does(machine):
 
     with pytest.raises(MemberError, match=FULL):
         await machine.image_service.add(images.Upload("default", too_long(), None))
+
+
+@pytest.mark.parametrize("kind", ["image", "iso"])
+async def test_uploads_that_are_kept_open_have_one_end_together(machine, monkeypatch, kind):
+    monkeypatch.setattr(images, "LOOK_EVERY_BYTES", 1000)
+    sent = asyncio.Event()
+
+    async def endless():
+        yield bytes(600_000)
+        sent.set()
+        await asyncio.Event().wait()
+
+    async def upload() -> None:
+        if kind == "image":
+            await machine.image_service.add(images.Upload("default", endless(), None))
+        else:
+            await machine.volumes.requests.upload(
+                "local", "", "default", "v", endless(), Caller("unix", "root", ""), is_iso=True
+            )
+
+    for _ in range(2):  # what has ended counts no more
+        sent.clear()
+        first = spawn(upload(), name="upload")
+        async with asyncio.timeout(5):
+            await sent.wait()
+            with pytest.raises(MemberError, match=r"limits\.disk"):
+                await upload()
+        first.cancel()
+        await asyncio.wait({first})
 
 
 async def test_an_image_is_not_unpacked_beyond_the_limit(machine, monkeypatch):

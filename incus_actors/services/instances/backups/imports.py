@@ -107,9 +107,9 @@ class InstanceImportService:
         if queries.location_of(self._host.database(), project, name) is not None:
             raise BadRequestError(f'{FAILED}Entry for instance "{name}" already exists in the database')
 
-    async def take(self, chunks: AsyncIterator[bytes], restore: uploads.Use) -> uploads.Run:
+    async def take(self, chunks: AsyncIterator[bytes], restore: uploads.Use, project: str = "") -> uploads.Run:
         """Return what the operation of an import has to do, once everything has come. It is unpacked while it comes, if it can be."""
-        return await uploads.take(self._store, chunks, restore, passes)
+        return await uploads.take(self._store, chunks, restore, passes, project)
 
     async def restore(
         self,

@@ -21,9 +21,8 @@ from incus_actors.rest.http import RouteSpec, recursion, yield_turn
 SHORT_BYTES: Final = 64 << 10  #: as much as a connection has on its way anyway
 PIECE_BYTES: Final = 256 << 10  #: encrypted in a millisecond or two
 UNREAD_BYTES_MAX: Final = 64 << 20  #: of one caller; a single answer may be longer
-LISTS_MAX: Final = (
-    4  #: that are made for one caller at a time: each is in memory a few times before its length is known
-)
+#: Made for one caller at a time: each is in memory a few times before its length is known
+LISTS_MAX: Final = 4
 
 
 class Answers:

@@ -132,7 +132,7 @@ class Migrating(Holding):
         self._check(wanted)
         async with self._starting_one(spec):
             (run / ARRIVING).write_text(_WITH_AGENT if wanted.has_agent else "")
-            memory.put_keys(drive.keys_directory(spec), wanted.known)
+            await on_pool(memory.put_keys, drive.keys_directory(spec), wanted.known)
             around = self.host.around(spec, run, wanted.known.layout)
             around = replace(around, incoming=True, accelerated=bool(wanted.features), kernel_vsock=wanted.kernel_vsock)
             await self._begin(

@@ -39,11 +39,12 @@ in_a_hurry: ContextVar[bool] = ContextVar("in_a_hurry", default=False)
 class Within(Struct, frozen=True):
     """All that a program may see of the host besides programs: for those that work on what tenants have written. It has no network, and
     with no path at all it runs as nobody: on what it is handed. `patient`: the processor is everybody else's first, and when memory is short
-    it is the one that has to go."""
+    it is the one that has to go. `live`: trees that are read while their owners may exchange a directory for a link, for programs that go by paths."""
 
     writes: Sequence[Path] = ()
     reads: Sequence[Path] = ()
     patient: bool = False
+    live: Sequence[Path] = ()
 
     def around(self, argv: Sequence[str]) -> list[str]:
         """Return the command that runs another one like this. Who isn't root has nothing that must be kept from them."""
@@ -51,7 +52,8 @@ class Within(Struct, frozen=True):
 
     def words(self, argv: Sequence[str]) -> list[str]:
         """Return what confine_helper.py is told to run a command like this."""
-        given = [*(("-r", str(path)) for path in self.reads), *(("-w", str(path)) for path in self.writes)]
+        kinds = (("-r", self.reads), ("-w", self.writes), ("-l", self.live))
+        given = [(flag, str(path)) for flag, paths in kinds for path in paths]
         patient = ["--patient"] if self.patient and not in_a_hurry.get() else []
         return [*patient, *(word for pair in given for word in pair), "--", *argv]
 

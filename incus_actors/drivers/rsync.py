@@ -39,7 +39,7 @@ class Wire(Protocol):
 
 async def renew(source: Path, target: Path) -> None:
     """Make one directory of this machine what another one is. Raises DriverError."""
-    within = commands.Within(reads=(source,), writes=(target,))
+    within = commands.Within(live=(source,), writes=(target,))
     await _run("rsync", "-aHAX", *_WHOLE, f"{source}/", f"{target}/", within=within)
 
 
@@ -59,7 +59,7 @@ async def send(source: Path, wire: Wire, *, whole: bool) -> None:
     )
     plain = () if whole else (*SILENCE, "--delete")
     command = (*_KEEP, "rsync", *options, *plain, f"{source}/", "there:/", "-e", _SHELL)
-    await _converse(wire, *command, within=commands.Within(reads=(source,)))
+    await _converse(wire, *command, within=commands.Within(live=(source,)))
 
 
 async def receive(target: Path, wire: Wire, *, whole: bool) -> None:

@@ -24,7 +24,7 @@ _OPEN_TREE, _MOVE_MOUNT, _PIVOT_ROOT = (
     {"x86_64": 155, "i686": 217, "armv7l": 218, "ppc64le": 203, "s390x": 217},
 )
 _AT_FDCWD, _AT_EMPTY_PATH, _OPEN_TREE_CLONE, _MOVE_MOUNT_F_EMPTY_PATH = -100, 0x1000, 1, 4
-_MOUNT_SETATTR, _ATTR_RDONLY, _ATTR_NOSUID, _ATTR_NODEV = 442, 1, 2, 4
+_MOUNT_SETATTR, _ATTR_RDONLY, _ATTR_NOSUID, _ATTR_NODEV, _ATTR_NOSYMFOLLOW = 442, 1, 2, 4, 0x200000
 _MS_NOSUID, _MS_REC, _MS_PRIVATE = 2, 16384, 1 << 18
 _MNT_DETACH = 2
 _CODE = ("/usr", "/bin", "/sbin", "/lib", "/lib32", "/lib64", "/libx32", "/etc/ld.so.cache", "/etc/alternatives")
@@ -70,27 +70,31 @@ def cloned(path: str) -> int:
     return checked(_libc.syscall(_OPEN_TREE, _AT_FDCWD, os.fsencode(path), flags), f"open {path}")
 
 
-def confine(readable: list[str], writable: list[str]) -> None:
-    """Leave the host: from now on / holds these paths, the programs of the machine, and /dev/null. Raises OSError."""
+def confine(readable: list[str], writable: list[str], live: list[str]) -> None:
+    """Leave the host: from now on / holds these paths, the programs of the machine, and /dev/null. `live` ones are read, and no link in them is
+    followed. Raises OSError."""
     where = os.getcwd()
     checked(_libc.unshare(_CLONE_NEWNS | _CLONE_NEWNET), "unshare the namespaces")
     mount("none", "/", "", _MS_REC | _MS_PRIVATE)
-    places = [(path, True) for path in (*_CODE, *readable) if os.path.exists(path) and not os.path.islink(path)]
-    places += [(path, False) for path in ("/dev/null", *writable)]
-    trees = [(path, cloned(path), os.path.isdir(path), fixed) for path, fixed in places]
+    places = [(path, _ATTR_RDONLY) for path in (*_CODE, *readable) if os.path.exists(path) and not os.path.islink(path)]
+    places += [
+        (path, _ATTR_RDONLY | _ATTR_NOSYMFOLLOW) for path in live if os.path.exists(path) and not os.path.islink(path)
+    ]
+    places += [(path, 0) for path in ("/dev/null", *writable)]
+    trees = [(path, cloned(path), os.path.isdir(path), attributes) for path, attributes in places]
     links = [(path, os.readlink(path)) for path in _CODE if os.path.islink(path)]
     mount("none", _WORKSHOP, "tmpfs", _MS_NOSUID, "mode=755,size=1m")
     for path, target in links:
         os.symlink(target, _WORKSHOP + path)
-    for path, tree, is_directory, fixed in sorted(trees):  # what is inside another comes after it
-        settle(path, tree, is_directory, fixed)
+    for path, tree, is_directory, attributes in sorted(trees):  # what is inside another comes after it
+        settle(path, tree, is_directory, attributes)
     os.chdir(_WORKSHOP)
     checked(_libc.syscall(_PIVOT_ROOT.get(os.uname().machine, 41), b".", b"."), "pivot_root")
     checked(_libc.umount2(b".", _MNT_DETACH), "leave the old root")
     os.chdir(where if os.path.isdir(where) else "/")
 
 
-def settle(path: str, tree: int, is_directory: bool, fixed: bool) -> None:
+def settle(path: str, tree: int, is_directory: bool, attributes: int) -> None:
     """Put a cloned mount where it was on the host."""
     target = _WORKSHOP + path
     if not os.path.lexists(target):
@@ -98,7 +102,7 @@ def settle(path: str, tree: int, is_directory: bool, fixed: bool) -> None:
         if not is_directory:
             os.close(os.open(target, os.O_CREAT | os.O_EXCL | os.O_WRONLY, 0o600))
     arguments = (tree, b"", _AT_FDCWD, os.fsencode(target), _MOVE_MOUNT_F_EMPTY_PATH)
-    attributes = _ATTR_NOSUID | (_ATTR_RDONLY if fixed else 0) | (_ATTR_NODEV if is_directory else 0)
+    attributes |= _ATTR_NOSUID | (_ATTR_NODEV if is_directory else 0)
     packed = struct.pack("=4Q", attributes, 0, 0, 0)
     checked(_libc.syscall(_MOUNT_SETATTR, tree, b"", _AT_EMPTY_PATH, packed, len(packed)), f"protect {path}")
     checked(_libc.syscall(_MOVE_MOUNT, *arguments), f"mount {path}")
@@ -169,7 +173,7 @@ def be_patient() -> None:
 
 
 def run(words: "list[str]") -> int:
-    """Become `[--patient] -r <path to read> … -w <path to write> … -- <program> <argument> …`. Return 125 if that can't be."""
+    """Become `[--patient] -r <path to read> … -w <path to write> … -l <live tree> … -- <program> <argument> …`. Return 125 if that can't be."""
     split = words.index("--")
     given, command = words[:split], words[split + 1 :]
     patient = given[:1] == ["--patient"]
@@ -178,7 +182,7 @@ def run(words: "list[str]") -> int:
     try:
         if patient:
             be_patient()
-        confine([path for flag, path in pairs if flag == "-r"], [path for flag, path in pairs if flag == "-w"])
+        confine(*([path for flag, path in pairs if flag == wanted] for wanted in ("-r", "-w", "-l")))
         touch_only_files()
         if not pairs:
             give_up_power()

@@ -137,7 +137,7 @@ class DirStorage(PathStorage):
         """Copy every file; blocks are shared where the file system can."""
         options = ("--archive", "--sparse=always", "--reflink=auto", "--one-file-system", "--no-target-directory")
         await on_pool(target.mkdir, mode=0o700)  # cp gives it the owner and mode of the source
-        within = commands.Within(reads=(source,), writes=(target,))
+        within = commands.Within(live=(source,), writes=(target,))
         await commands.run("cp", *options, "--", str(source), str(target), timeout_s=24 * 3600, within=within)
 
     async def drop_tree(self, path: Path) -> None:

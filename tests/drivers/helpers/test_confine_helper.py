@@ -80,3 +80,15 @@ def test_a_confined_program_without_files_has_no_power_either(tmp_path: Path) ->
     command = program(["sh", "-c", wanted], Within())
     done = subprocess.run(command, input="given", capture_output=True, text=True, check=False)
     assert done.stdout == f"{2**32 - 16}\ngiven"
+
+
+@needs_root
+def test_no_link_in_a_live_tree_leads_to_the_programs_of_the_host(tmp_path: Path) -> None:
+    """A tenant exchanged a directory for a link while cp made a snapshot, and read root's files below /usr."""
+    (tmp_path / "d").symlink_to("/usr/lib")
+    through = ["/bin/cat", str(tmp_path / "d/os-release")]
+    ends = [
+        subprocess.run(within.around(through), capture_output=True, check=False).returncode
+        for within in (Within(reads=(tmp_path,)), Within(live=(tmp_path,)))
+    ]
+    assert ends == [0, 1]

@@ -87,7 +87,7 @@ async def test_nothing_is_left_behind(lxc_machine: Machine) -> None:
     assert not spec.volume_dir.exists()
     await driver._helper.close()  # type: ignore[attr-defined]
     await driver._commands.close()  # type: ignore[attr-defined]
-    assert len(os.listdir("/proc/self/fd")) == descriptors
+    assert len(os.listdir("/proc/self/fd")) <= descriptors, "fewer: those of earlier tests were collected"
 
 
 async def test_a_clean_stop_tells_init(lxc_machine: Machine) -> None:

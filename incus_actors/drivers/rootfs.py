@@ -61,9 +61,8 @@ class RootfsOwners:
         if changes:
             await on_pool(_begin, volume, base)
             await _shift(volume, base)
-        if (
-            changes or begun is not None or base != (0, 0)
-        ):  # one out of an archive may be closed to all but root of the host
+        # One out of an archive may be closed to all but root of the host
+        if changes or begun is not None or base != (0, 0):
             await on_pool(_open_to, volume, base)
 
 

@@ -76,10 +76,9 @@ def confine(readable: list[str], writable: list[str], live: list[str]) -> None:
     where = os.getcwd()
     checked(_libc.unshare(_CLONE_NEWNS | _CLONE_NEWNET), "unshare the namespaces")
     mount("none", "/", "", _MS_REC | _MS_PRIVATE)
-    places = [(path, _ATTR_RDONLY) for path in (*_CODE, *readable) if os.path.exists(path) and not os.path.islink(path)]
-    places += [
-        (path, _ATTR_RDONLY | _ATTR_NOSYMFOLLOW) for path in live if os.path.exists(path) and not os.path.islink(path)
-    ]
+    read = [(path, _ATTR_RDONLY) for path in (*_CODE, *readable)]
+    read += [(path, _ATTR_RDONLY | _ATTR_NOSYMFOLLOW) for path in live]
+    places = [(path, attributes) for path, attributes in read if os.path.exists(path) and not os.path.islink(path)]
     places += [(path, 0) for path in ("/dev/null", *writable)]
     trees = [(path, cloned(path), os.path.isdir(path), attributes) for path, attributes in places]
     links = [(path, os.readlink(path)) for path in _CODE if os.path.islink(path)]

@@ -193,10 +193,8 @@ def lxc_config(spec: InstanceSpec, facts: LxcMachine) -> list[tuple[str, str]]:
     items = [
         ("lxc.log.file", str(spec.log_file)),
         ("lxc.log.level", "warn"),
-        (
-            "lxc.rootfs.path",
-            str(spec.rootfs),
-        ),  # no "dir:" prefix: the binding reads back what it set (docs/design.md D14)
+        # No "dir:" prefix: the binding reads back what it set (docs/design.md D14)
+        ("lxc.rootfs.path", str(spec.rootfs)),
         ("lxc.arch", _architecture(spec.architecture)),
         ("lxc.uts.name", spec.name),
         ("lxc.init.cmd", "/sbin/init"),

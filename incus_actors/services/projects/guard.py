@@ -170,10 +170,15 @@ def _images(db: Reader, project_id: int, without: int = 0) -> list[Subject]:
     return [rules.images_subject(size)] if size else []
 
 
+def _stored(db: Reader, project_id: int, without_image: int = 0) -> list[Subject]:
+    """Return what takes space in a project besides its instances."""
+    return [*_volumes(db, project_id).values(), *_images(db, project_id, without_image)]
+
+
 def disk_sizes(db: Reader, project: str, instances: Iterable[InstanceRecord]) -> list[tuple[str, str]]:
     """Return pool and configured size of everything in a project that takes space: of these instances of it, its volumes and images."""
     row = project_queries.project(db, project)
-    others = [] if row is None else [*_volumes(db, row.id).values(), *_images(db, row.id)]
+    others = [] if row is None else _stored(db, row.id)
     return [rules.disk_of(subject) for subject in (*map(_subject, instances), *others)]
 
 
@@ -207,7 +212,7 @@ def _take_for_instances(
     if not limits.has_limits(project.config):
         return NOTHING
     rest = [one for name, one in instances.items() if name not in old]
-    rest += [*_volumes(db, project.id).values(), *_images(db, project.id)]
+    rest += _stored(db, project.id)
     before = [instances[name] for name in old if name in instances]
     return joined(
         _take(db, project, _with_held(db, project.name, new), before, rest),
@@ -254,7 +259,7 @@ def check_image(db: Reader, project: str, size_bytes: int, instead_of: int = 0) 
     if owner is None or not owner.config.get("limits.disk"):
         return NOTHING
     its = replace(_project(db, owner.name), config={"limits.disk": owner.config["limits.disk"]})
-    rest = [*_instances(db, its.name).values(), *_volumes(db, its.id).values(), *_images(db, its.id, instead_of)]
+    rest = [*_instances(db, its.name).values(), *_stored(db, its.id, instead_of)]
     try:
         return _take(db, its, [rules.images_subject(size_bytes)], [], rest)
     except MemberError as error:
@@ -412,7 +417,7 @@ def check_project(db: Reader, name: str, old: Config, new: Config) -> None:
     if not (rules.restricted(new) or limits.has_limits(new)):
         return
     row, present = project_queries.project(db, name), list(_instances(db, name).values())
-    others = [] if row is None else [*_volumes(db, row.id).values(), *_images(db, row.id)]
+    others = [] if row is None else _stored(db, row.id)
     limits.check_new_limits(name, old, new, [*present, *others])
     keys = sorted(
         key for key in old.keys() | new.keys() if key.startswith("restricted") and old.get(key) != new.get(key)

@@ -281,6 +281,22 @@ def test_44_a_member_is_not_evacuated_before_all_have_begun_elsewhere() -> None:
         assert world.judge.lives[1][-1].lost_us == 0
 
 
+def test_an_evacuation_goes_by_boot_stop_priority() -> None:
+    with cluster(SIX) as (world, _, owner, _):
+        for name, priority in (("c6", "9"), ("c4", "5")):
+            patch = InstancePatch(config={"boot.stop.priority": priority})
+            world.do(owner, lambda parts, n=name, p=patch: parts.services.instances.life.patch("default", n, p))
+
+        def gone() -> list[str]:
+            return [row.name for row in world.judge.rows.values() if row.owner is not owner]
+
+        users.maintain(world, owner, "evacuate")
+        for count, names in enumerate((["c6"], ["c4", "c6"])):
+            world.until(lambda count=count: len(gone()) > count, 2)
+            assert gone() == names
+        evacuated(world, owner)
+
+
 def test_45_one_of_six_can_not_move() -> None:
     """Both other members have files of that name, which nobody knows."""
     with cluster(Shape(3, SIX.homes, 0)) as (world, first, owner, other):

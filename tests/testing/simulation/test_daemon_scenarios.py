@@ -17,7 +17,7 @@ from incus_actors.domain.members import MemberState
 from incus_actors.errors import ConflictError, MemberError
 from incus_actors.model.instances import InstancePatch
 from incus_actors.model.transaction import NOTHING
-from incus_actors.testing.simulation.daemons import users
+from incus_actors.testing.simulation.daemons import disks, users
 from incus_actors.testing.simulation.daemons.kernel import Container
 from incus_actors.testing.simulation.daemons.machine import Machine
 from incus_actors.testing.simulation.daemons.nemesis import come_to_rest
@@ -295,6 +295,17 @@ def test_an_evacuation_goes_by_boot_stop_priority() -> None:
             world.until(lambda count=count: len(gone()) > count, 2)
             assert gone() == names
         evacuated(world, owner)
+
+
+def test_in_a_pool_without_copies_an_instance_runs_on_and_the_status_says_why(monkeypatch) -> None:
+    monkeypatch.setattr(disks, "PoolGenerations", lambda _machine: None)
+    with cluster(Shape(3, (2,), 0)) as (world, first, owner, _):
+        patch = InstancePatch(config={"user.actors.ha": "auto"})
+        world.do(owner, lambda parts: parts.services.instances.life.patch("default", "c1", patch))
+        world.wait(3)
+        (said,) = world.do(first, lambda parts: parts.services.protection.status.shown())["instances"]
+        assert 'Storage pool "local" (btrfs) has no copies' in said.values()
+        assert (said["goes_to"], world.judge.rows[1].copies, places(world)) == ("", {}, ["m2"])
 
 
 def test_45_one_of_six_can_not_move() -> None:

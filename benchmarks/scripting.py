@@ -11,6 +11,7 @@ import asyncio
 import contextlib
 import importlib
 import os
+import random
 import resource
 import runpy
 import statistics
@@ -20,9 +21,12 @@ import tempfile
 import time
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterator, Sequence
 from pathlib import Path
-from typing import Any
+from typing import Any, cast
 
-from incus_actors.client import Change, Cluster, Instance, ScriptError, connect
+import msgspec
+
+from incus_actors.client import Cluster, Instance, ScriptError, connect
+from incus_actors.client.wire import WATCH
 from incus_actors.tasks import spawn
 from incus_actors.testing.images.tiny_image import TinyImage
 from incus_actors.testing.lab.cluster import LabCluster
@@ -31,6 +35,7 @@ from incus_actors.testing.lab.processes import LabMember
 APPLIED = "INCUS_ACTORS_APPLIED"  #: names the file in which a member notes when it has applied what
 PARTS = ("imports", "seen", "exec", "watchers", "leaders", "many")
 LAST = "the last one"  #: what a crowd of watchers waits for
+WATCHED = "profiles/watched"
 TURNS = 8  #: of each crowd: what else the machine does changes from second to second
 _TICK_S = 1 / os.sysconf("SC_CLK_TCK")
 
@@ -240,41 +245,48 @@ async def many(c: Cluster, lab: LabCluster, containers: int, rounds: int) -> Non
 
 
 async def watchers(c: Cluster, lab: LabCluster, address: str, count: int, writes: int) -> None:
-    """What a crowd that watches other things costs a write, and one that watches this: in turns with nobody."""
+    """What crowds of watchers cost a write, in turns with nobody. Two rows of nobody show what this machine can tell apart.
+
+    Watchers are on other machines than a member, and here they share its cores: so the first two crowds put off decoding
+    until the writes are over. The last two rows show what a busy neighbour costs, with watchers and without any.
+    """
 
     async def write(text: str = "") -> None:
         await c.call("profiles.update", {"description": text or str(time.perf_counter())}, name="watched")
 
     await c.call("profiles.create", {"name": "watched"})
+    await c.bookmark()  # changes are noted from here on, in every row
     crowds = {
-        "nobody watches": "",
-        f"{count} watch other things": "instances/nobody-{}",
-        f"{count} watch this": "profiles/watched",
+        "nobody watches": ("later", "", 0),
+        f"{count} watch other things": ("later", "instances/nobody-{}", count),
+        f"{count} watch this": ("later", WATCHED, count),
+        "nobody watches, once more": ("later", "", 0),
+        f"{count} watch this, and decode it on the same cores": ("at once", WATCHED, count),
+        "nobody watches, and a process that gives way computes": ("spin", "", 0),
     }
     times: dict[str, list[float]] = {what: [] for what in crowds}
     spent = {what: Spent(lab) for what in crowds}
     behind_s = []
     for _ in range(TURNS):
-        for what, pattern in crowds.items():
-            async with crowd(address, pattern, count if pattern else 0) as said:
+        for what in random.sample(list(crowds), len(crowds)):
+            async with crowd(address, *crowds[what]) as said:
                 await write()
                 with spent[what].counted():
-                    times[what] += [await timed(write) for _ in range(writes // TURNS)]
+                    times[what] += [await timed(write) for _ in range(writes)]
                 await write(LAST)
-                if pattern == "profiles/watched":
-                    begin, seen_by_each = time.perf_counter(), (await said.readline()).split()
-                    behind_s.append(time.perf_counter() - begin)
-                    assert seen_by_each == [b"%d" % (writes // TURNS + 2)], seen_by_each
+                if crowds[what][1] == WATCHED:
+                    behind_s.append(await timed(said.readline))
+                    assert (seen_by_each := (await said.readline()).split()) == [b"%d" % (writes + 2)], seen_by_each
     for what, found in times.items():
         row(f"a write, {what}", found, spent[what].total_s)
-    row(f"… from the last of {writes // TURNS} writes in a row until all {count} have seen each of them", behind_s)
+    row(f"… from the last of {writes} writes in a row until all {count} have each of them", behind_s)
 
 
 @contextlib.asynccontextmanager
-async def crowd(address: str, pattern: str, count: int) -> AsyncIterator[asyncio.StreamReader]:
-    """Have so many watchers in a process of their own, which gives way as if it were on another machine; give what that prints."""
+async def crowd(address: str, manner: str, pattern: str, count: int) -> AsyncIterator[asyncio.StreamReader]:
+    """Have so many watchers in a process of their own, which gives way to every other; give what that prints."""
     process = await asyncio.create_subprocess_exec(
-        sys.executable, __file__, "--crowd", address, pattern, str(count), stdout=subprocess.PIPE
+        sys.executable, __file__, "--crowd", address, manner, pattern, str(count), stdout=subprocess.PIPE
     )
     try:
         assert process.stdout is not None
@@ -284,31 +296,38 @@ async def crowd(address: str, pattern: str, count: int) -> AsyncIterator[asyncio
         if process.returncode is None:
             process.kill()
         await process.wait()
-        await asyncio.sleep(2)  # until the member has let go of them
+        await asyncio.sleep(1)  # until the member has let go of them
 
 
-async def be_crowd(address: str, pattern: str, count: int) -> None:
-    """Watch over ten connections. Print a line when all are there, and when all have seen the description LAST, how many changes each saw."""
+async def be_crowd(address: str, manner: str, pattern: str, count: int) -> None:
+    """Watch over ten connections. Print a line when all are there, one when all have the description LAST, then how many changes each got."""
     schedule(0, os.SCHED_IDLE, os.sched_param(0))
 
-    async def follow(watching: AsyncIterator[Change]) -> int:
-        found = 0
-        async for change in watching:
-            found += 1
-            if (change.after or {}).get("description") == LAST:
-                break
+    async def follow(c: Cluster, path: str) -> list[bytes]:
+        found: list[bytes] = []
+        async with c.link.call(WATCH, {}, query={"path": path}, headers={}) as (_, talk):
+            await talk.receive()
+            there.release()
+            while not found or not found[-1].endswith(b'"%s"}}}\n' % LAST.encode()):
+                found.append(cast(bytes, await talk.receive()))
+                if manner == "at once":
+                    decode(found[-1])
         return found
 
+    there, decode = asyncio.Semaphore(0), msgspec.json.Decoder().decode_lines
     async with contextlib.AsyncExitStack() as stack:
         links = [await stack.enter_async_context(connect(address)) for _ in range(min(count, 10))]
-        tasks = [
-            spawn(follow(links[number % 10].watch(pattern.format(number))), name="watcher") for number in range(count)
-        ]
-        while sum(talk.answer.done() for link in links for talk in link.link._talks.values()) < count:  # noqa: ASYNC110, SLF001
-            await asyncio.sleep(0.1)
-        await asyncio.sleep(2)  # each has its first news still to come
+        tasks = [spawn(follow(links[number % 10], pattern.format(number)), name="watcher") for number in range(count)]
+        for _ in tasks:
+            await there.acquire()
+        await asyncio.sleep(0.5)
         print(flush=True)
-        print(*set(await asyncio.gather(*tasks)), flush=True)
+        while manner == "spin":
+            decode(b"{}\n" * 1000)
+        found = await asyncio.gather(*tasks)
+        print(flush=True)
+        print(*{sum(news["kind"] == "change" for news in decode(b"".join(one))) for one in found}, flush=True)
+        await asyncio.Event().wait()  # to end costs something, too
 
 
 async def leaders(lab: LabCluster, kills: int) -> None:
@@ -380,7 +399,7 @@ async def measure(lab: LabCluster, arguments: argparse.Namespace) -> None:
             for where in (0, 1):
                 await commands(c, lab, where, min(arguments.count, 100))
         if "watchers" in arguments.only:
-            await watchers(c, lab, address, arguments.watchers, min(arguments.count, 200))
+            await watchers(c, lab, address, arguments.watchers, arguments.count // 3)
         if "many" in arguments.only:
             await many(c, lab, arguments.containers, arguments.rounds)
     if "leaders" in arguments.only:
@@ -421,6 +440,6 @@ def main() -> None:
 
 if __name__ == "__main__":
     if sys.argv[1:2] == ["--crowd"]:
-        asyncio.run(be_crowd(sys.argv[2], sys.argv[3], int(sys.argv[4])))
+        asyncio.run(be_crowd(sys.argv[2], sys.argv[3], sys.argv[4], int(sys.argv[5])))
     else:
         member() if APPLIED in os.environ else main()

@@ -220,6 +220,10 @@ class Cluster:
         """How far the last watch has come."""
         return self._cluster.position
 
+    def bookmark(self) -> int:
+        """Return the position of now, for a watch that begins later."""
+        return self._loop.run(self._cluster.bookmark())
+
     @property
     def api(self) -> Api:
         """Every call as an attribute: `c.api.instances.list()`."""

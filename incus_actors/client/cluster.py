@@ -25,7 +25,7 @@ from incus_actors.client.keys import parse_key
 from incus_actors.client.link import Link, Talk
 from incus_actors.client.names import Api
 from incus_actors.client.transactions import Transaction
-from incus_actors.client.watching import Change, watch
+from incus_actors.client.watching import Change, bookmark, watch
 from incus_actors.client.wire import NAMES, SOCKET_NAME
 from incus_actors.tasks import spawn
 
@@ -362,6 +362,10 @@ class Cluster:
         """Give every change of what matches, such as "instances/web-*", in order and once, from now on or from behind the
         position `since`. A lost connection is made again, and nothing missed."""
         return watch(self, pattern, since)
+
+    async def bookmark(self) -> int:
+        """Return the position of now: a watch `since` it gives all that happens from here on, what this script does too."""
+        return await bookmark(self)
 
     async def hook(
         self,

@@ -79,6 +79,13 @@ async def watch(cluster: Cluster, pattern: str, since: int | None) -> AsyncItera
             await asyncio.sleep(AGAIN_S)
 
 
+async def bookmark(cluster: Cluster) -> int:
+    """Return how far the log is at the member that answers. Raises DisconnectedError."""
+    async with cluster.link.call(WATCH, {}, query={"path": ""}, headers={}) as (answer, talk):
+        opened(answer)
+        return _NEWS.decode(await talk.receive() or b"").position
+
+
 def _change(news: _News, told: _Told | None) -> Change:
     if told is None:
         return Change(news.kind, news.position)

@@ -17,7 +17,7 @@ from fnmatch import translate
 from typing import Final, Literal, Protocol
 from weakref import WeakValueDictionary
 
-from msgspec import Struct, field
+from msgspec import Struct, field, json
 
 from incus_actors.errors import UnavailableError
 from incus_actors.gateway.turnstile import Turnstile
@@ -36,19 +36,32 @@ BUSY_S: Final = 0.03  #: for so long after a change its writer may wait for his 
 CROWD_SHARE: Final = 0.1  #: of the loop's time that a crowd gets meanwhile
 PAUSE_MAX_S: Final = 0.01
 LOOK_AT_ONCE: Final = 200  #: changes, or objects
+PORTION_BYTES: Final = 64 << 10  #: no change is added to so much
 COMPARED_MAX: Final = 10_000  #: paths with patterns: beyond that whoever is woken finds out himself
 TOLD_AT_ONCE: Final = 2  #: lists of everything for one caller limited to projects: each lies in memory until it is read
 
 
 class News(Struct, frozen=True):
     """What a watcher is told. "change": this has changed. "at": nothing more up to `position`. "reset": what lies between
-    where you were and `position` isn't known here, or not yours to know; everything there is now follows as "state".
-    `more`: another one follows at once, so they can travel together."""
+    where you were and `position` isn't known here, or not yours to know; everything there is now follows as "state"."""
 
     kind: Literal["change", "at", "reset", "state"]
     position: int
     change: Change | None = None
-    more: bool = False
+
+    @property
+    def line(self) -> bytes:
+        """As it travels: one line of JSON."""
+        return json.encode(self) + b"\n"
+
+
+class _Portion(Struct, frozen=True):
+    """What is told at once: `lines` has all that is wanted up to `upto`, the last of it at `last`. `left`: there is more already."""
+
+    lines: bytes
+    last: int
+    upto: int
+    left: bool
 
 
 class Viewer(Protocol):
@@ -192,6 +205,8 @@ class Journal:
         self._floor = self._reached = 0
         self._sleepers = _Sleepers()
         self._ticking = False
+        #: The last portion for somebody who sees everything, by position and pattern: the next of a crowd gets the same
+        self._shared: dict[tuple[int, str], _Portion] = {}
         self._turnstile = Turnstile()
         self._telling: WeakValueDictionary[str, asyncio.Semaphore] = WeakValueDictionary()
 
@@ -203,7 +218,7 @@ class Journal:
             self._restart()
             self._sleepers.wake_all(changed=True)
             return
-        added = tuple(changes)
+        added, self._shared = tuple(changes), {}
         for change in added:
             self._ring.append(change)
             self._end += 1
@@ -218,6 +233,7 @@ class Journal:
     def _restart(self) -> None:
         """What led to this state isn't in memory."""
         self._ring.clear()
+        self._shared = {}
         self._bytes = 0
         self._floor = self._reached = position_of(self._database)
 
@@ -228,8 +244,8 @@ class Journal:
                 self._begin = None
                 self._restart()
 
-    async def follow(self, since: int | None, pattern: str, viewer: Viewer) -> AsyncGenerator[News, None]:
-        """Give what happens behind `since` (None: from now on) to objects whose path matches, in order and once."""
+    async def follow(self, since: int | None, pattern: str, viewer: Viewer) -> AsyncGenerator[bytes, None]:
+        """Give what happens behind `since` (None: from now on) to objects whose path matches, in order and once: lines of News."""
         await self._turnstile.enter(viewer.name)
         paths = Pattern(pattern)
 
@@ -238,43 +254,52 @@ class Journal:
 
         await self._begin_once()
         position = told = self._reached if since is None else since
-        yield News("at", position)
+        yield News("at", position).line
         if await self._never_was(position):
             position = -1  # too old, like any that isn't known
         end = self._end if since is None else 0  #: how many changes there were when we last looked,
-        left = 0  #: and how many of them were left for the next time
+        left = False  #: and whether some were left for the next time
         same = position  #: up to here its rights are known to have stayed the same
         while True:
             if left or position < self._floor or self._end - end > LOOK_AT_ONCE:
                 await self._turnstile.enter(viewer.name)
-            end, upto = self._end, self._reached
-            changes = self._behind(position)
-            if changes is None and (same := await self._same_until(max(same, position), viewer)) >= 0:
-                changes, upto = self._older(position) or (None, 0)
-            if changes is None or _make_another(changes, viewer):
+            end = self._end
+            if position >= self._floor:
+                portion = self._recent(position, pattern, wanted, viewer)
+            elif (same := await self._same_until(max(same, position), viewer)) >= 0 and (old := self._older(position)):
+                portion = None if _make_another(old[0], viewer) else _portion(*old, wanted)
+            else:
+                portion = None
+            if portion is None:
                 async with self._place(viewer):
                     position, objects = await self._present(wanted, viewer)
-                    yield News("reset", position)
+                    yield News("reset", position).line
                     for change in objects:
-                        yield News("state", position, change)
-                yield News("at", position)  # that was all: go on from here
+                        yield News("state", position, change).line
+                yield News("at", position).line  # that was all: go on from here
                 told = position
                 continue
-            left = max(0, len(changes) - LOOK_AT_ONCE)
-            if left:
-                del changes[LOOK_AT_ONCE:]
-                upto = changes[-1].position
-            changes = [change for change in changes if wanted(change)]  # by the rights of one moment
-            for change in changes:
-                if viewer.sees(change):  # ... and who has lost them meanwhile
-                    yield News("change", change.position, change, more=change is not changes[-1])
-                    told = change.position
-            position = max(position, upto)
+            if portion.lines:
+                yield portion.lines
+            position, told, left = max(position, portion.upto), max(told, portion.last), portion.left
+            del portion  # else each who sleeps keeps his last one
             if not left and end == self._end and position >= self._floor and not await self._sleep(paths):
                 position = max(position, self._reached) if self._behind(position) == [] else position
                 if position > told:
-                    yield News("at", position)
+                    yield News("at", position).line
                     told = position
+
+    def _recent(self, position: int, pattern: str, wanted: Callable[[Change], bool], viewer: Viewer) -> _Portion | None:
+        """Return what is next of the changes in memory; None if the viewer has other rights since."""
+        if viewer.sees_everything and (position, pattern) in self._shared:
+            return self._shared[position, pattern]
+        changes = self._behind(position) or []
+        if _make_another(changes, viewer):
+            return None
+        portion = _portion(changes, self._reached, wanted)
+        if viewer.sees_everything and not any(map(_is_decisive, changes)):
+            self._shared = {(position, pattern): portion}
+        return portion
 
     async def _never_was(self, position: int) -> bool:
         """Return whether the cluster hasn't come so far: the position is that of another one, or of a time that a backup has undone."""
@@ -341,6 +366,18 @@ class Journal:
         """One clock for all of them; it stands still while nobody watches."""
         self._ticking = False
         self._sleepers.wake_all(changed=False)
+
+
+def _portion(changes: Sequence[Change], upto: int, wanted: Callable[[Change], bool]) -> _Portion:
+    """Return the first of these changes, which are all up to `upto`."""
+    lines, last = bytearray(), 0
+    for number, change in enumerate(changes):
+        if number == LOOK_AT_ONCE or len(lines) >= PORTION_BYTES:
+            return _Portion(bytes(lines), last, changes[number - 1].position, left=True)
+        if wanted(change):
+            lines += News("change", change.position, change).line
+            last = change.position
+    return _Portion(bytes(lines), last, upto, left=False)
 
 
 def _is_decisive(change: Change) -> bool:

@@ -228,13 +228,8 @@ class Session:
             await running.begin(200)
             view = View(lambda: self.caller)
             async with aclosing(journal.follow(int(since) if since else None, pattern, view)) as told:
-                lines = bytearray()
-                async for one in told:
-                    _JSON.encode_into(one, lines, -1)
-                    lines += b"\n"
-                    if not one.more or len(lines) >= CHUNK_BYTES:
-                        data, lines = bytes(lines), bytearray()
-                        await running.send(data)
+                async for lines in told:
+                    await running.send(lines)
         finally:
             self._share.watches -= 1
 

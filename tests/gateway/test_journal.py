@@ -3,9 +3,10 @@
 from __future__ import annotations
 
 import asyncio
-from contextlib import contextmanager
+from contextlib import aclosing, contextmanager
 from typing import Any, cast
 
+import msgspec
 import pytest
 
 from incus_actors.errors import UnavailableError
@@ -63,6 +64,13 @@ def journal(kept: int = 10) -> Journal:
     return found
 
 
+async def follow(here: Journal, since: int | None, pattern: str, viewer: Sees):
+    async with aclosing(here.follow(since, pattern, viewer)) as portions:
+        async for lines in portions:
+            for news in msgspec.json.Decoder(News).decode_lines(lines):
+                yield news
+
+
 async def told(watching, count: int) -> list[News]:
     async with asyncio.timeout(60):
         return [await anext(watching) for _ in range(count)]
@@ -70,7 +78,7 @@ async def told(watching, count: int) -> list[News]:
 
 async def test_what_is_not_wanted_only_moves_the_position() -> None:
     here = journal()
-    watching = here.follow(None, "instances/*", Sees("mine"))
+    watching = follow(here, None, "instances/*", Sees("mine"))
     await told(watching, 1)
     here.add(103, [change(101), change(102, "profiles/a", "mine"), change(103, project="mine")])
     (news,) = await told(watching, 1)
@@ -81,7 +89,7 @@ async def test_what_is_not_wanted_only_moves_the_position() -> None:
 
 async def test_who_reads_too_slowly_is_told_to_begin_anew() -> None:
     here = journal(kept=3)
-    watching = here.follow(None, "*", Sees())
+    watching = follow(here, None, "*", Sees())
     await told(watching, 1)
     here.add(101, [change(101)])
     assert [news.kind for news in await told(watching, 1)] == ["change"]
@@ -92,7 +100,7 @@ async def test_who_reads_too_slowly_is_told_to_begin_anew() -> None:
 async def test_a_position_of_the_future_waits_for_it() -> None:
     """The member that a script came from was ahead of this one."""
     here = journal()
-    watching = here.follow(102 << 16, "*", Sees())
+    watching = follow(here, 102 << 16, "*", Sees())
     await told(watching, 1)
     here.add(103, [change(101), change(102), change(103)])
     assert [news.position for news in await told(watching, 1)] == [103 << 16]
@@ -111,12 +119,12 @@ async def test_a_position_that_never_was_begins_anew(monkeypatch: pytest.MonkeyP
 
     here = journal()
     here._catch_up = catch_up
-    assert [news.kind for news in await told(here.follow(200 << 16, "*", Sees()), 3)] == ["at", "reset", "at"]
+    assert [news.kind for news in await told(follow(here, 200 << 16, "*", Sees()), 3)] == ["at", "reset", "at"]
 
 
 async def test_large_values_push_others_out() -> None:
     here = journal(kept=1000)
-    watching = here.follow(100 << 16, "*", Sees())
+    watching = follow(here, 100 << 16, "*", Sees())
     here.add(
         200,
         [
@@ -137,7 +145,7 @@ async def test_nothing_is_kept_before_somebody_watches() -> None:
     here = Journal(cast(Any, NoObjects()), begin=begin, bookmark_s=0.01)
     here.add(99, None)
     assert not begun
-    late, now = (here.follow(since, "*", Sees()) for since in (98 << 16, None))
+    late, now = (follow(here, since, "*", Sees()) for since in (98 << 16, None))
     assert [news.kind for news in await told(late, 3)] == ["at", "reset", "at"]
     assert [(news.kind, news.position) for news in await told(now, 1)] == [("at", last_position(100))]
     here.add(101, [change(101)])
@@ -148,7 +156,7 @@ async def test_nothing_is_kept_before_somebody_watches() -> None:
 async def test_whose_rights_have_changed_begins_anew() -> None:
     """What was before was not his to know, or is not any more."""
     here = journal()
-    watching = here.follow(None, "instances/a", Sees())
+    watching = follow(here, None, "instances/a", Sees())
     await told(watching, 1)
     here.add(102, [change(101), change(102, "projects/changes-everything")])
     assert [news.kind for news in await told(watching, 2)] == ["reset", "at"]
@@ -159,8 +167,8 @@ async def test_whose_rights_have_changed_begins_anew() -> None:
 async def test_many_watchers_leave_turns_to_others() -> None:
     """A thousand of them are told in small groups, and who wants something else sleeps on."""
     here = journal()
-    watchers = [here.follow(None, "instances/a", Sees()) for _ in range(1000)]
-    other = here.follow(None, "instances/b", Sees())
+    watchers = [follow(here, None, "instances/a", Sees()) for _ in range(1000)]
+    other = follow(here, None, "instances/b", Sees())
     for watching in (*watchers, other):
         await told(watching, 1)
     tasks = [asyncio.ensure_future(anext(watching)) for watching in watchers]  # noqa: TID251
@@ -184,7 +192,7 @@ async def test_a_crowd_gives_way_to_writes_and_is_told_more_at_once(monkeypatch:
     *crowd, lone = [here.follow(None, path, Sees()) for path in (*["instances/a"] * CROWD, "instances/*")]
     for watching in (*crowd, lone):
         await told(watching, 1)
-    tasks = [spawn(told(watching, 2), name="watch") for watching in (*crowd, lone)]
+    tasks = [spawn(told(watching, 1), name="watch") for watching in crowd] + [spawn(told(lone, 2), name="watch")]
     await asyncio.sleep(0)
     loop, pauses = asyncio.get_running_loop(), []
     with monkeypatch.context() as still:
@@ -193,11 +201,28 @@ async def test_a_crowd_gives_way_to_writes_and_is_told_more_at_once(monkeypatch:
             here.add(index, [change(index)])
             for _ in range(CROWD):
                 await asyncio.sleep(0)
-    assert [task.done() for task in tasks] == [False] * CROWD + [True]
+    assert (sum(task.done() for task in tasks[:-1]), tasks[-1].done()) == (WAKE_AT_ONCE, True)
     pauses.pop()()
-    found = [[(news.position >> 16, news.more) for news in await task] for task in tasks[:-1]]
-    assert found.count([(101, False), (102, False)]) == WAKE_AT_ONCE, "they were first"
-    assert found.count([(101, True), (102, False)]) == CROWD - WAKE_AT_ONCE
+    found = [(await task)[0] for task in tasks[:-1]]
+    assert sorted(lines.count(b"\n") for lines in found) == [1] * WAKE_AT_ONCE + [2] * (CROWD - WAKE_AT_ONCE)
+    assert len(set(map(id, found))) == 2, "what is the same for many is made once"
+
+
+async def test_what_was_made_for_an_administrator_goes_to_no_tenant() -> None:
+    """Nor the other way round."""
+    here = journal()
+    here.add(102, [change(101), change(102, project="mine")])
+    for viewer, entries in ((Sees("mine"), [102]), (Sees(), [101, 102]), (Sees("mine"), [102])):
+        _, *found = await told(follow(here, last_position(100), "*", viewer), 1 + len(entries))
+        assert [news.position >> 16 for news in found] == entries
+
+
+async def test_large_changes_are_told_one_by_one() -> None:
+    here = journal()
+    large = {"config.user.x": "x" * journals.PORTION_BYTES}
+    here.add(103, [Change(index << 16, 0, "instances/a", "default", None, large) for index in (101, 102, 103)])
+    portions = await told(here.follow(last_position(100), "*", Sees()), 4)
+    assert [msgspec.json.decode(one, type=News).position >> 16 for one in portions] == [100, 101, 102, 103]
 
 
 async def test_patterns_are_read_when_a_watcher_comes_and_never_for_a_change(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -206,7 +231,7 @@ async def test_patterns_are_read_when_a_watcher_comes_and_never_for_a_change(mon
     translate = journals.translate
     monkeypatch.setattr(journals, "translate", lambda text: read.append(text) or translate(text))
     here = journal(kept=1000)
-    watchers = [here.follow(None, f"i*{number}?*?*", Sees()) for number in range(100)]
+    watchers = [follow(here, None, f"i*{number}?*?*", Sees()) for number in range(100)]
     for watching in watchers:
         await told(watching, 1)
     tasks = [asyncio.ensure_future(anext(watching)) for watching in watchers]  # noqa: TID251
@@ -227,7 +252,7 @@ async def test_an_entry_with_very_many_changes_is_compared_with_no_pattern(monke
     matches = journals.Pattern.matches
     monkeypatch.setattr(journals, "COMPARED_MAX", 10)
     here = journal(kept=1000)
-    watching = here.follow(None, "*/wanted", Sees())
+    watching = follow(here, None, "*/wanted", Sees())
     await told(watching, 1)
     waiting = asyncio.ensure_future(anext(watching))  # noqa: TID251
     await asyncio.sleep(0)
@@ -250,7 +275,7 @@ async def test_history_is_read_in_portions(monkeypatch: pytest.MonkeyPatch) -> N
         return False
 
     monkeypatch.setattr(journals.Pattern, "matches", matches)
-    watchers = [here.follow(last_position(100), "nothing", Sees()) for _ in range(20)]
+    watchers = [follow(here, last_position(100), f"nothing-{number}", Sees()) for number in range(20)]
     for watching in watchers:
         await told(watching, 1)
     tasks = [asyncio.ensure_future(anext(watching)) for watching in watchers]  # noqa: TID251
@@ -268,13 +293,13 @@ async def test_a_tenant_has_only_some_lists_of_everything_in_memory(monkeypatch:
     """Who doesn't read what he is told waits for himself, and for nobody else."""
     monkeypatch.setattr(journals, "present", lambda _database, position: iter([change(1, project="mine")]))
     here = journal()
-    unread = [here.follow(1, "*", Sees("mine")) for _ in range(TOLD_AT_ONCE)]
+    unread = [follow(here, 1, "*", Sees("mine")) for _ in range(TOLD_AT_ONCE)]
     for watching in unread:
         assert [news.kind for news in await told(watching, 2)] == ["at", "reset"]
-    third = here.follow(1, "*", Sees("mine"))
+    third = follow(here, 1, "*", Sees("mine"))
     await told(third, 1)
     waiting = asyncio.ensure_future(anext(third))  # noqa: TID251
-    assert [news.kind for news in await told(here.follow(1, "*", Sees("theirs")), 3)] == ["at", "reset", "at"]
+    assert [news.kind for news in await told(follow(here, 1, "*", Sees("theirs")), 3)] == ["at", "reset", "at"]
     assert not waiting.done()
     await unread[0].aclose()
     async with asyncio.timeout(60):
@@ -292,5 +317,5 @@ async def test_a_tenant_goes_on_at_a_member_where_nobody_has_watched(monkeypatch
         return [older[position >> 16]], last_position((position >> 16) + 1)
 
     monkeypatch.setattr(journals, "kept", kept)
-    watching = journal().follow(last_position(97), "*", Sees("default"))
+    watching = follow(journal(), last_position(97), "*", Sees("default"))
     assert [news.kind for news in await told(watching, 1 + len(kinds))] == ["at", *kinds]

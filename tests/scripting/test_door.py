@@ -280,7 +280,7 @@ async def test_a_watcher_hears_that_its_watch_broke_off(member, raw, monkeypatch
     """Else it would wait for ever: the connection is there."""
 
     async def broken(*_):
-        yield News("at", 1)
+        yield News("at", 1).line
         raise UnavailableError("the state is being exchanged")
 
     monkeypatch.setattr(Journal, "follow", broken)

@@ -57,8 +57,8 @@ class Routes:
 class Quiet:
     """A journal in which nothing happens."""
 
-    async def follow(self, *_: Any) -> AsyncIterator[News]:
-        yield News("at", 1)
+    async def follow(self, *_: Any) -> AsyncIterator[bytes]:
+        yield News("at", 1).line
         await asyncio.Event().wait()
 
 

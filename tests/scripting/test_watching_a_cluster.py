@@ -53,3 +53,8 @@ async def test_across_a_killed_leader_and_a_change_of_member(tmp_path):
             await watching.aclose()
         assert [change.after["description"] for change in (*first, *rest)] == [str(n) for n in range(1, 11)]
         assert {change.kind for change in rest} == {"change"}
+        async with connect(others[1].address) as c:
+            before = await c.bookmark()
+            await write(1)
+            async with asyncio.timeout(60), contextlib.aclosing(c.watch("profiles/*", since=before)) as watching:
+                assert (await anext(watching)).after == {"description": "11"}

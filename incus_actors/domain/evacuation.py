@@ -22,6 +22,7 @@ MODES: Final = ("auto", "migrate", "live-migrate", "stop", "stateful-stop", "for
 SKIP: Final = "skip"  #: the mode of a restoration that only changes the state of the member
 _OF_THE_HOST: Final = frozenset({"unix-char", "unix-block", "unix-hotplug", "usb", "gpu", "pci", "infiniband"})
 _MADE_UP: Final = ("tmpfs:", "tmpfs-overlay:", "cloud-init:", "agent:")  #: sources of disks that are nowhere else
+LEFT_OUT: Final = 10008  #: the type of the warning about tenants' instances that have failed, and held up nothing
 NOWHERE: Final = "Couldn't find a cluster member for the instance"
 
 

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import asyncio
 import logging
+import uuid
 from collections import Counter, defaultdict
 from collections.abc import Awaitable, Callable, Sequence
 from typing import Final
@@ -20,6 +21,7 @@ from incus_actors.actors.plans.kinds import Kind, Step, Work
 from incus_actors.actors.runtime.ref import AskError
 from incus_actors.actors.runtime.system import ActorSystem
 from incus_actors.domain.evacuation import (
+    LEFT_OUT,
     NOWHERE,
     SKIP,
     Evacuee,
@@ -37,7 +39,7 @@ from incus_actors.domain.placement import Candidate
 from incus_actors.domain.project_rules import allowed_groups, restricted
 from incus_actors.errors import ApiError, MemberError, NotFoundError
 from incus_actors.model.phases import Phase
-from incus_actors.model.transaction import Transaction
+from incus_actors.model.transaction import Transaction, joined
 from incus_actors.state.queries import cluster, leases, projects
 from incus_actors.state.queries import instances as queries
 from incus_actors.state.queries import plans as plan_queries
@@ -45,6 +47,7 @@ from incus_actors.state.queries.attached import AttachedVolumes
 from incus_actors.state.queries.instances import InstanceRecord
 from incus_actors.state.queries.storage import shared_pools
 from incus_actors.state.transactions import members as transactions
+from incus_actors.state.transactions import warnings
 
 _log = logging.getLogger(__name__)
 
@@ -58,10 +61,15 @@ AGAIN_S: Final = 1.0  #: between two questions to a member that is away, and to 
 TRIES: Final = 60  #: of what another work on the instance, or a crash, keeps from being done
 TURNS: Final = 8  #: of one instance
 TARGETS: Final = 3  #: so many members are tried for one instance
+WARNING_CHARACTERS_MAX: Final = 16 << 10
 
 
 Choose = Callable[[InstanceRecord, Sequence[int]], Awaitable[int | None]]
 Location = tuple[int, int]  #: the member that has an instance, and in which epoch
+
+
+class _LeftOutError(MemberError):
+    """An instance of a restricted project has failed, and is in nobody's way. Its tenant can cause that, so it holds up no member."""
 
 
 async def _no_choice(_record: InstanceRecord, _members: Sequence[int]) -> None:
@@ -106,20 +114,21 @@ class EvacuationPlans:
             gone = [one for one in away if one.id in unbegun or (_from(one, name) and _ran(one))]
             return [*(one for one in everyone if one.node_id == work.subject_id), *gone]
 
-        failures = await self._each(work, waiting, "boot.stop.priority", self._leave)
+        failures, left_out = await self._each(work, waiting, "boot.stop.priority", self._leave)
         if failures:
             work.outcome = (
-                f"Failed to evacuate instances: {'; '.join(failures)}."
+                f"Failed to evacuate instances: {'; '.join([*failures, *left_out.values()])}."
                 f' The others have been evacuated; "incus cluster evacuate {name}" tries again'
             )
             return None
-        return transactions.maintained(work.subject_id, MemberState.EVACUATING, MemberState.EVACUATED)
+        done = transactions.maintained(work.subject_id, MemberState.EVACUATING, MemberState.EVACUATED)
+        return joined(done, self._warning(work, left_out))
 
     async def _leave(self, work: Work, record: InstanceRecord) -> None:
         if record.node_id != work.subject_id:
             await self._begun(work, record)
             if _ran(record):
-                await self._ask(work, record, Way.START)
+                await self._at_its_own_cost(record, self._ask(work, record, Way.START))
             return
         record = await self._made(work, record)
         if record.phase is Phase.CREATING:
@@ -134,9 +143,13 @@ class EvacuationPlans:
                 async with self._doors["from", record.node_id]:
                     await self._send(work, record, one)
             except MemberError as error:
-                if one.running:
+                if not one.running:
+                    return  # it stays where it is: it doesn't run, and that is what counts
+                if not (one.restricted and work.details.get("mode", "auto") == "auto" and self.is_ours(work)):
                     raise MemberError(f"Failed to migrate instance {one.title}: {error}") from error
-                # it stays where it is: it doesn't run, and that is what counts
+                self._say(work, f"Stopping {one.title}")
+                await self._ask(work, record, Way.STOP)
+                raise _LeftOutError(f"{one.title} was stopped, as it can't be moved: {error}") from error
 
     async def _begun(self, work: Work, record: InstanceRecord) -> None:
         """Return when an instance has begun where it went. Until then it may have to come back: nobody else need have its last writes.
@@ -197,14 +210,19 @@ class EvacuationPlans:
             home = [one for one in everyone if one.node_id == work.subject_id and _ran(one)]
             return [*(one for one in everyone if _from(one, name) and one.node_id != work.subject_id), *home]
 
+        def bring(work: Work, record: InstanceRecord) -> Awaitable[None]:
+            return self._at_its_own_cost(record, self._return(work, record))
+
+        left_out: dict[int, str] = {}
         if work.details.get("mode") != SKIP:
-            failures = await self._each(work, waiting, "boot.autostart.priority", self._return)
+            failures, left_out = await self._each(work, waiting, "boot.autostart.priority", bring)
             if failures:
                 work.outcome = f"Failed to restore instances: {'; '.join(failures)}"
-            if any(one.node_id != work.subject_id for one in waiting()):
+            if any(one.node_id != work.subject_id and one.id not in left_out for one in waiting()):
                 work.outcome += f'. Not all are back: "incus cluster restore {name}" tries again'
                 return None
-        return transactions.maintained(work.subject_id, MemberState.RESTORING, MemberState.CREATED, home=name)
+        done = transactions.maintained(work.subject_id, MemberState.RESTORING, MemberState.CREATED, home=name)
+        return joined(done, self._warning(work, left_out))
 
     async def _return(self, work: Work, record: InstanceRecord) -> None:
         one = evacuee(self._host, record)
@@ -240,13 +258,15 @@ class EvacuationPlans:
         waiting: Callable[[], list[InstanceRecord]],
         order: str,
         handle: Callable[[Work, InstanceRecord], Awaitable[None]],
-    ) -> list[str]:
-        """Handle everyone who waits, those of one priority together, until nobody new does. Return why some could not be.
+    ) -> tuple[list[str], dict[int, str]]:
+        """Handle everyone who waits, those of one priority together, until nobody new does. Return why some could not be;
+        and, by instance, why those could not that hold up nothing.
 
         Who has gone and is here again, because nobody began it where it went, has another turn, also if it was back before the next look.
         """
         seen: dict[int, list[Location]] = {}  #: instance → where it was at each of its turns
         failures: list[str] = []
+        left_out: dict[int, str] = {}
 
         async def one(record: InstanceRecord) -> None:
             try:
@@ -256,7 +276,11 @@ class EvacuationPlans:
                 return  # it has been deleted or moved meanwhile: the next look tells
             except ApiError as error:
                 text, title = str(error), evacuee(self._host, record).title
-                failures.append(text if title in text else f"{title}: {text}")
+                text = text if title in text else f"{title}: {text}"
+                if isinstance(error, _LeftOutError):
+                    left_out[record.id] = text
+                else:
+                    failures.append(text)
 
         while self.is_ours(work):
             await self._host.certain()  # others' machines may have written what this one has not applied yet
@@ -270,7 +294,23 @@ class EvacuationPlans:
             for record in records:
                 seen.setdefault(record.id, []).append(places[record.id][1])
             await asyncio.gather(*(one(record) for record in records))
-        return failures
+        return failures, left_out
+
+    async def _at_its_own_cost(self, record: InstanceRecord, doing: Awaitable[None]) -> None:
+        """Await what is done to an instance that runs on no evacuated member, however that ends."""
+        try:
+            await doing
+        except ApiError as error:
+            if isinstance(error, NotFoundError) or not evacuee(self._host, record).restricted:
+                raise
+            raise _LeftOutError(str(error)) from error
+
+    def _warning(self, work: Work, left_out: dict[int, str]) -> Transaction:
+        """Return what tells the administrator of them, or that there are none any more."""
+        if not left_out:
+            return warnings.resolve_warnings(LEFT_OUT, work.subject_id, self._host.now())
+        told = warnings.Occurrence(LEFT_OUT, "; ".join(left_out.values())[:WARNING_CHARACTERS_MAX], work.subject_id)
+        return warnings.raise_warning(told, str(uuid.uuid4()), self._host.now())
 
     def _location(self, record: InstanceRecord) -> Location:
         standing = leases.standing(self._host.database(), record.id)

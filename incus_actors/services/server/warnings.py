@@ -17,6 +17,7 @@ from incus_actors.actors.cluster.offline_watch import OFFLINE_MEMBER
 from incus_actors.actors.plans.actor import UNFINISHED_WORK
 from incus_actors.consensus.api import Consensus
 from incus_actors.consensus.commit import Expect, commit, until_unchanged
+from incus_actors.domain.evacuation import LEFT_OUT
 from incus_actors.domain.leases.concerns import Concern
 from incus_actors.domain.members import rfc3339
 from incus_actors.errors import BadRequestError, ForbiddenError, NotFoundError
@@ -48,6 +49,7 @@ class WarningKind(Enum):
     PART_FAILS = _Kind(1001, "Part of the daemon keeps failing", "high")  # ours: Incus has no such thing
     KERNEL_LIMITS = _Kind(1002, "Kernel limits too low", "moderate")  # ours, too
     CONTROLLERS = _Kind(1020, "Control group controllers missing", "high")  # ours, too
+    LEFT_OUT = _Kind(LEFT_OUT, "Instances left out of an evacuation or restoration", "moderate")  # ours, too
     # Ours: Incus takes nothing over.
     UNPROTECTED = _Kind(Concern.UNPROTECTED, "Instance unprotected", "low")
     BEHIND = _Kind(Concern.BEHIND, "Copy is behind", "moderate")

@@ -10,6 +10,7 @@ import time
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
 from typing import Any
+from unittest import mock
 
 import pytest
 from instance_kit import Machine, machines, until
@@ -220,6 +221,35 @@ async def test_one_that_fails_stops_nothing_and_is_named_at_the_end(tmp_path, im
         assert here.places()["v2"] in ("0", "2")
         await here.change(1, "restore")  # brings back whom skipping has left elsewhere
         assert here.places() == {"v1": "1", "v2": "1", "v3": "1"}
+
+
+async def test_what_a_tenant_keeps_from_moving_or_starting_costs_only_itself(tmp_path, impatient, monkeypatch):
+    """The member stayed "Evacuating", or "Restoring", for as long as he liked."""
+    async with cluster(tmp_path) as here:
+        first = here.members[0]
+
+        def warned() -> str:
+            return "".join(one[0] for one in first.database.query("SELECT last_message FROM warnings WHERE status = 1"))
+
+        for name in ("deep", "foreign", "moves"):
+            await here.launch(1, name)
+        await first.execute("INSERT INTO projects_config (project_id, key, value) VALUES (1, 'restricted', 'true')")
+        await first.execute("UPDATE instances SET architecture = 8 WHERE name = 'foreign'")
+        here.carrier.refuse.add("deep")
+        for other in (0, 2):
+            monkeypatch.setattr(here.members[other].driver, "start", mock.AsyncMock(side_effect=MemberError("No init")))
+        await here.change(1, "evacuate")
+        away = here.places()["moves"][0]
+        assert here.places() == {"deep": "1 stopped", "foreign": "1 stopped", "moves": f"{away} stopped"}
+        assert here.state(1) == MemberState.EVACUATED
+        assert [name in warned() for name in ("deep", "foreign", "No init")] == [True] * 3
+        here.carrier.refuse.add("moves")
+        await here.change(1, "restore")
+        assert (here.places()["deep"], here.places()["moves"][0], here.state(1)) == ("1", away, MemberState.CREATED)
+        assert [name in warned() for name in ("deep", "moves")] == [False, True]
+        here.carrier.refuse.clear()
+        await here.change(1, "restore")
+        assert (here.places()["moves"], warned()) == ("1", "")
 
 
 async def test_nobody_waits_behind_those_that_are_still_being_made(tmp_path, impatient, monkeypatch):

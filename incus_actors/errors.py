@@ -91,3 +91,9 @@ class NotImplementedHereError(MemberError):
 
     def __init__(self, message: str = "not implemented", *, status: int | None = None, remedy: str = "") -> None:
         super().__init__(message, status=status, remedy=remedy)
+
+
+def refused_change(error: BadRequestError) -> MemberError:
+    """Return how Incus refuses a change of an instance or a profile: with 500, or with 404 if a device names what isn't there."""
+    is_missing = str(error).endswith((": Network not found", ": Storage pool not found", ": Storage volume not found"))
+    return MemberError(str(error), status=404 if is_missing else None)

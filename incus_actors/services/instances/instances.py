@@ -32,7 +32,15 @@ from incus_actors.domain.names import check_instance_name
 from incus_actors.domain.placement import Candidate
 from incus_actors.domain.project_rules import restricted
 from incus_actors.drivers.base import DriverError
-from incus_actors.errors import ApiError, BadRequestError, ConflictError, MemberError, NotFoundError, UnavailableError
+from incus_actors.errors import (
+    ApiError,
+    BadRequestError,
+    ConflictError,
+    MemberError,
+    NotFoundError,
+    UnavailableError,
+    refused_change,
+)
 from incus_actors.model.architectures import number_of
 from incus_actors.model.caller import Caller
 from incus_actors.model.instances import (
@@ -318,7 +326,7 @@ class InstanceService:
         try:
             await self._update(project, name, wanted, caller, expect)
         except BadRequestError as error:
-            raise MemberError(str(error)) from error  # Incus answers 500
+            raise refused_change(error) from error
 
     async def _update(
         self,

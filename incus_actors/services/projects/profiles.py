@@ -25,7 +25,7 @@ from incus_actors.domain.instances import (
     root_pools,
 )
 from incus_actors.domain.names import check_plain
-from incus_actors.errors import BadRequestError, ForbiddenError, MemberError, NotFoundError
+from incus_actors.errors import BadRequestError, ForbiddenError, MemberError, NotFoundError, refused_change
 from incus_actors.model import config_keys
 from incus_actors.model.caller import Caller
 from incus_actors.model.lifecycle import Lifecycle
@@ -140,7 +140,7 @@ class ProfileService:
             try:
                 self._check(owner, config, devices)
             except BadRequestError as error:
-                raise MemberError(str(error)) from None
+                raise refused_change(error) from None
             room = self._check_projects(owner.name, row.id, name, config, devices)
             guards = transactions.profile_guards(row.id, row.description, row.config, row.devices)
             layer = ProfileLayer(name, config, devices)

@@ -23,6 +23,7 @@ from msgspec.structs import replace
 from incus_actors import lazy
 from incus_actors.actors.instances import disks, idmaps
 from incus_actors.actors.leases.gate import LeaseGate, NoLeases
+from incus_actors.actors.storage.uploads import Uploads
 from incus_actors.consensus.api import Consensus
 from incus_actors.consensus.commit import commit, conflict
 from incus_actors.domain.instance_config import is_true
@@ -225,6 +226,7 @@ class Host(Struct, dict=True):
     pins: ImagePins = field(default_factory=ImagePins)
     launches: Launches = field(default_factory=Launches)
     packing: PackingTurns = field(default_factory=PackingTurns)
+    uploads: Uploads = field(default_factory=Uploads)
     guests: Guests = field(default_factory=NoGuests)
     leases: LeaseGate = field(default_factory=NoLeases)
     idmaps: asyncio.Lock = field(default_factory=asyncio.Lock)  #: held while an instance is given ids of its own

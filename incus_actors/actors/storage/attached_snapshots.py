@@ -14,6 +14,7 @@ from typing import Final
 from incus_actors.actors.host import Host
 from incus_actors.actors.instances.disks import spec_of
 from incus_actors.actors.plans.kinds import Work
+from incus_actors.actors.storage.growth import check_fits
 from incus_actors.actors.storage.messages import CreateSnapshot, DeleteSnapshot, RestoreSnapshot
 from incus_actors.domain.instance_config import is_true
 from incus_actors.domain.instances import expand_devices
@@ -63,8 +64,8 @@ def to_delete(host: Host, record: InstanceRecord, snapshot: InstanceSnapshotRow)
     return _detail([(its.volume_id, its.created_at) for its in own])
 
 
-def to_restore(host: Host, record: InstanceRecord, snapshot: InstanceSnapshotRow) -> dict[str, str]:
-    """Return the details for going back to a snapshot. Raises BadRequestError if a volume is to go back, too, and can't."""
+async def to_restore(host: Host, record: InstanceRecord, snapshot: InstanceSnapshotRow) -> dict[str, str]:
+    """Return the details for going back to a snapshot. Raises ApiError if a volume is to go back, too, and can't."""
     if not is_true(record.expanded_config.get(KEY)):
         return {}
     found = []
@@ -78,6 +79,7 @@ def to_restore(host: Host, record: InstanceRecord, snapshot: InstanceSnapshotRow
         elif volume.driver == "zfs" and its != _snapshots(host, volume)[-1]:
             why = "cannot be restored due to subsequent snapshot(s)"
         else:
+            await check_fits(host.storage[volume.driver], spec_of(host, volume), its.name)
             found.append((volume.id, its.created_at))
             continue
         raise BadRequestError(f'Volume "{volume.name}" {why}. With {KEY}=false the instance is restored alone')

@@ -15,6 +15,7 @@ from incus_actors.actors.host import Host
 from incus_actors.actors.storage.open_files import limit_of
 from incus_actors.domain.generations import newest
 from incus_actors.domain.instance_config import DISK_SIZE
+from incus_actors.drivers.storage.base import StorageDriver
 from incus_actors.drivers.storage.generations import Generations, Weighs
 from incus_actors.drivers.storage.sizes import full_bytes, own_size, too_much
 from incus_actors.drivers.storage.specs import PoolSpec, VolumeSpec
@@ -35,6 +36,12 @@ def most_bytes(host: Host, record: InstanceRecord, volume: VolumeSpec) -> int:
         return 0
     sizes = own_size(volume), own_size(as_it_is(host, record, volume))
     return full_bytes(max(sizes)) if all(sizes) else 0
+
+
+async def check_fits(driver: StorageDriver, volume: VolumeSpec, snapshot: str) -> None:
+    """Raise MemberError if a volume that goes back to a snapshot would be more than its size, which may have been larger then."""
+    if (size := own_size(volume)) and size < (least := await driver.size_min(volume, snapshot)):
+        raise too_much(volume, least)
 
 
 def stream_bytes_max(host: Host, record: InstanceRecord, volume: VolumeSpec) -> int:

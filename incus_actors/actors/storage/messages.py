@@ -5,7 +5,7 @@ Owns only data. Used by the storage services, InstanceActors and StorageActor.
 
 from __future__ import annotations
 
-from collections.abc import AsyncIterator, Awaitable, Callable, Sequence
+from collections.abc import AsyncGenerator, AsyncIterator, Awaitable, Callable, Sequence
 from pathlib import Path
 
 from msgspec import Struct
@@ -127,7 +127,7 @@ class ReceiveVolume(Struct, frozen=True):
 
     volume: VolumeSpec
     form: str
-    items: AsyncIterator[tuple[str, AsyncIterator[bytes]]]
+    items: AsyncGenerator[tuple[str, AsyncIterator[bytes]], None]
     moves: bool = False
 
 

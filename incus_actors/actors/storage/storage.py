@@ -13,15 +13,18 @@ import logging
 import os
 import weakref
 from collections.abc import AsyncIterator, Callable, Coroutine
-from contextlib import AsyncExitStack, asynccontextmanager
+from contextlib import AsyncExitStack, aclosing, asynccontextmanager
 from pathlib import Path
 from typing import Any
+
+from msgspec.structs import replace
 
 from incus_actors import lazy
 from incus_actors.actors.host import Host, pool_spec
 from incus_actors.actors.runtime.actor import Actor, Later
 from incus_actors.actors.storage import kept_files, open_files
 from incus_actors.actors.storage.early import EarlyTrees
+from incus_actors.actors.storage.growth import check_fits
 from incus_actors.actors.storage.messages import (
     ActivateVolume,
     CheckPool,
@@ -262,14 +265,19 @@ class StorageActor(Actor):
         async with AsyncExitStack() as stack:
             coming = driver.receiver(message.volume, message.form, moves=message.moves)
             receiver = await stack.enter_async_context(coming)
-            async for snapshot, chunks in message.items:
-                await receiver.receive(snapshot, chunks)
+            async with aclosing(message.items) as items:
+                async for snapshot, chunks in items:
+                    await receiver.receive(snapshot, chunks)
             await receiver.keep()
             if message.moves:
                 self.context.run(_tidy(stack.pop_all()), name="storage: what has helped a volume here")
 
     async def _restore(self, driver: StorageDriver, volume: VolumeSpec, snapshot: str) -> None:
         """Removing the old files of a directory takes longer than copying the new ones, and the instance would stand still for it."""
+        now = await driver.counted(volume) if volume.kind == "custom" and not volume.is_disk else None
+        if now is not None and 0 < now.total_bytes < own_size(volume):  # it has shrunk while this waited
+            volume = replace(volume, config={**volume.config, "size": str(now.total_bytes)})
+        await check_fits(driver, volume, snapshot)
         if not isinstance(driver, DirStorage):
             await driver.restore_snapshot(volume, snapshot)
             return

@@ -297,8 +297,12 @@ class PathStorage(PathTrees):
             yield
 
     async def size_min(self, volume: VolumeSpec, snapshot: str) -> int:
-        """See StorageDriver: files have a limit, that can be any; a disk has its size."""
-        return (await on_pool((self.snapshot_path(volume, snapshot) / DISK_FILE).stat)).st_size if volume.is_disk else 0
+        """See StorageDriver: a disk has its size; files need what a quota counts of them, if that is more than a full volume has."""
+        path = self.snapshot_path(volume, snapshot)
+        if volume.is_disk:
+            return (await on_pool((path / DISK_FILE).stat)).st_size
+        found = await self.measured(volume.pool, path)
+        return found.used_bytes if found is not None and found.used_bytes > self.room(volume) else 0
 
     @contextlib.asynccontextmanager
     async def readable(self, volume: VolumeSpec, snapshot: str) -> AsyncIterator[Path]:

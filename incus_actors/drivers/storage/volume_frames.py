@@ -128,7 +128,7 @@ class Unpacking:
         self._left: Sequence[str] = head.items
         return head
 
-    async def parts(self) -> AsyncIterator[tuple[str, AsyncIterator[bytes]]]:
+    async def parts(self) -> AsyncGenerator[tuple[str, AsyncIterator[bytes]], None]:
         """Yield each item with its bytes, which must be read before the next. Raises DriverError at an early end."""
         for item in self._left:
             self._open = True

@@ -20,6 +20,7 @@ from incus_actors.actors.host import IMAGES_PATH, Host
 from incus_actors.actors.images.images import FINGERPRINT, FetchImage, Reconcile
 from incus_actors.actors.runtime.ref import AskError
 from incus_actors.actors.runtime.system import ActorSystem
+from incus_actors.actors.storage.uploads import Uploads
 from incus_actors.consensus.commit import Expect, until_unchanged
 from incus_actors.domain.members import rfc3339
 from incus_actors.drivers.base import ProgressReport
@@ -98,7 +99,6 @@ class ImageService:
         self._members = members
         self._listed: dict[str | None, list[Image]] = {}
         self._listed_at: object = None
-        self._coming: Counter[str] = Counter()  #: bytes of uploads that have no row yet, by project
         self.secrets = ImageSecrets(host.directory)
         self.aliases = ImageAliasService(host)
         self.requests = ImageRequests(host, self)
@@ -186,7 +186,7 @@ class ImageService:
         """
         project = upload.project
         sizes = _Counted(
-            self._coming, project, lambda size: project_guard.check_image(self._host.database(), project, size)
+            self._host.uploads, project, lambda size: project_guard.check_image(self._host.database(), project, size)
         )
         with contextlib.ExitStack() as held:
             held.callback(sizes.end)
@@ -364,11 +364,11 @@ class ImageService:
 
 
 class _Counted:
-    """Counts the bytes of one upload, also among all that are `coming` for its project. Now and then `check` is told of those, and may
+    """Counts the bytes of one upload, also among all `uploads` of its project. Now and then `check` is told of those, and may
     raise: what can't be kept isn't written to its end."""
 
-    def __init__(self, coming: Counter[str], project: str, check: Callable[[int], object]) -> None:
-        self._coming = coming
+    def __init__(self, uploads: Uploads, project: str, check: Callable[[int], object]) -> None:
+        self._uploads = uploads
         self._project = project
         self._check = check
         self.size_bytes = 0
@@ -376,16 +376,16 @@ class _Counted:
     async def of(self, chunks: AsyncIterator[bytes]) -> AsyncIterator[bytes]:
         """Yield the same."""
         async for chunk in chunks:
-            before = self._coming[self._project]
+            before = self._uploads.images[self._project]
             if (before + len(chunk)) // LOOK_EVERY_BYTES > before // LOOK_EVERY_BYTES:
-                self._check(before + len(chunk))
-            self._coming[self._project] += len(chunk)
+                self._check(self._uploads.bytes_of(self._project) + len(chunk))
+            self._uploads.images[self._project] += len(chunk)
             self.size_bytes += len(chunk)
             yield chunk
 
     def end(self) -> None:
         """It has its row, or is gone."""
-        self._coming -= Counter({self._project: self.size_bytes})
+        self._uploads.images -= Counter({self._project: self.size_bytes})
 
 
 def for_strangers(image: Image) -> Image:

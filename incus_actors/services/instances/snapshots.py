@@ -307,7 +307,7 @@ class InstanceSnapshotService:
             raise BadRequestError("Stateful snapshot restore requested but snapshot is stateless")
         check_usable(record.phase or found.phase)
         details = {snapshot_plans.NAME: found.name, **({snapshot_plans.STATEFUL: "true"} if stateful else {})}
-        details |= attached_snapshots.to_restore(self._host, record, found)
+        details |= await attached_snapshots.to_restore(self._host, record, found)
         with self._plans.new(snapshot_plans.RESTORE, record.id, details) as plan:
 
             async def begin() -> None:

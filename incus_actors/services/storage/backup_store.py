@@ -77,7 +77,6 @@ class BackupStore:
         self._host = host
         self._plans = plans
         self._algorithm = algorithm
-        self._uploads: dict[str, dict[Path, int]] = {}  #: how large they are, by project
         self._reading = asyncio.Lock()
         self._base = backup_files.kept_at(host.directory, 0).parent
 
@@ -263,7 +262,7 @@ class BackupStore:
         async with self._reading:
             return await asyncio.to_thread(load, *files)
 
-    async def save_upload(self, chunks: AsyncIterator[bytes], project: str = "") -> Path:
+    async def save_upload(self, chunks: AsyncIterator[bytes], project: str) -> Path:
         """Write an upload for a project into a file; whoever gets it removes it. Raises DriverError when there is no room, MemberError
         when the project has none, and what `chunks` raises."""
         self._make_base()
@@ -279,14 +278,11 @@ class BackupStore:
 
     async def _within(self, chunks: AsyncIterator[bytes], path: Path, project: str, limit: int) -> AsyncIterator[bytes]:
         """Yield what is written to `path`, while all uploads of a project that still lie here are no more than its limit."""
-        sizes = self._uploads.setdefault(project, {})
+        uploads = self._host.uploads
         async for chunk in chunks:
-            if path not in sizes or sum(sizes.values()) + len(chunk) > limit:
-                for gone in [one for one in sizes if not one.exists()]:
-                    del sizes[gone]
-            if sum(sizes.values()) + len(chunk) > limit:
+            uploads.add(project, path, len(chunk))
+            if uploads.bytes_of(project, exactly=False) > limit and uploads.bytes_of(project) > limit:
                 raise MemberError(f'The uploads of project "{project}" are larger together than its "limits.disk"')
-            sizes[path] = sizes.get(path, 0) + len(chunk)
             yield chunk
 
     async def in_passing(self, chunks: AsyncIterator[bytes]) -> AsyncGenerator[bytes, None]:

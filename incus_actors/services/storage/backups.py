@@ -119,7 +119,7 @@ class VolumeBackupService:
 
     # --- volumes out of archives ----------------------------------------------------------------------------
 
-    async def take(self, chunks: AsyncIterator[bytes], restore: uploads.Use, project: str = "") -> uploads.Run:
+    async def take(self, chunks: AsyncIterator[bytes], restore: uploads.Use, project: str) -> uploads.Run:
         """Return what the operation of an import has to do, once everything has come. It is unpacked while it comes, if it can be."""
         return await uploads.take(self.store, chunks, restore, passes, project)
 
@@ -221,7 +221,7 @@ def _fitting(config: Mapping[str, str], driver: str, content: str) -> dict[str, 
     }
 
 
-async def _items(archive: Archive | ArrivingArchive, index: BackupIndex) -> AsyncIterator[Opened]:
+async def _items(archive: Archive | ArrivingArchive, index: BackupIndex) -> AsyncGenerator[Opened, None]:
     names = (*(snapshot.name for snapshot in index.snapshots), "")
     if isinstance(archive, ArrivingArchive):
         places = {name: backup_prefix(name) for name in names}
@@ -241,7 +241,7 @@ async def _items(archive: Archive | ArrivingArchive, index: BackupIndex) -> Asyn
             yield name, chunks
 
 
-async def _only(chunks: AsyncGenerator[bytes, None]) -> AsyncIterator[Opened]:
+async def _only(chunks: AsyncGenerator[bytes, None]) -> AsyncGenerator[Opened, None]:
     async with contextlib.aclosing(chunks):
         yield "", chunks
 

@@ -11,7 +11,10 @@ from instance_kit import machines, served, until
 
 from incus_actors.actors.storage.attached_snapshots import KEY
 from incus_actors.drivers.base import DriverError, RunStatus
-from incus_actors.model.volumes import VolumesPost
+from incus_actors.drivers.storage.specs import Usage
+from incus_actors.errors import MemberError
+from incus_actors.model.volumes import VolumePut, VolumesPost
+from incus_actors.services.storage.volume_tools import VolumeAddress
 from incus_actors.state.queries import plans as plan_queries
 from incus_actors.tasks import spawn
 
@@ -160,3 +163,26 @@ async def test_going_back_is_finished_after_a_crash_between_two_volumes(machine,
     await asking
     await until(lambda: plan_queries.plans(machine.database) == [])
     assert read(machine) == ["old", "old", "old", "new"]
+
+
+async def test_no_volume_goes_back_to_more_than_its_size(machine, api, monkeypatch):
+    """It was emptied, made small, and restored: 60 MB were counted as 10 MiB."""
+    data, life = VolumeAddress("local", "default", "custom", "data"), machine.volumes.life
+
+    async def measured(_pool, path):
+        return Usage(60 << 20 if path.name == "s1" else 0, 0)
+
+    monkeypatch.setattr(machine.storage, "measured", measured)
+    await api("PATCH", ONE, {"devices": {"root": {"type": "disk", "path": "/", "pool": "local", "size": "10MiB"}}})
+    write(machine, "large")
+    await api("POST", ALL, {"name": "s1"})
+    write(machine, "small")
+    await life.update(data, VolumePut(config={"size": "10MiB"}))
+    with pytest.raises(MemberError, match="size of 10MiB: 60 MiB are in it"):
+        await life.update(data, VolumePut(restore="s1"))
+    assert "60 MiB are in it" in (await api("PUT", ONE, {"restore": "s1"}))[1]["err"]
+    assert read(machine) == ["small"] * 4
+    await life.update(data, VolumePut(config={"size": "60MiB"}))
+    assert (await api("PUT", ONE, {"restore": "s1"}))[0] == 200
+    assert read(machine) == ["large"] * 3 + ["small"]
+    assert machine.host.record(1).devices["root"]["size"] == str(60 << 20), "which its project counts"

@@ -33,7 +33,7 @@ async def export(machine: Machine, of: str = "c1", **fields: Any) -> bytes:
 
 async def take_in(machine: Machine, data: bytes, name: str = "", pool: str = "", *, limited: bool = False) -> None:
     imports = machine.instances.imports
-    upload = await imports.save_upload(chunks(data, 100_000))
+    upload = await imports.save_upload(chunks(data, 100_000), "default")
     try:
         await imports.restore("default", name, pool, upload, ignore, limited=limited)
     finally:
@@ -49,7 +49,7 @@ async def take_in_passing(machine: Machine, data: bytes, name: str = "", *, limi
             come.append(chunk)
             yield chunk
 
-    run = await imports.take(body(), partial(imports.restore, "default", name, "", limited=limited))
+    run = await imports.take(body(), partial(imports.restore, "default", name, "", limited=limited), "default")
     assert sum(map(len, come)) == len(data)
     await run(ignore)
 

@@ -19,6 +19,7 @@ from incus_actors.drivers.storage import arriving_backup, backup_files
 from incus_actors.drivers.storage.backup_files import Archive
 from incus_actors.errors import ApiError
 from incus_actors.model.instances import InstanceBackupsPost, InstanceSnapshotsPost
+from incus_actors.services.instances.backups import imports
 from incus_actors.services.instances.backups.backup_index import InstanceIndex
 from incus_actors.services.instances.backups.imports import _items
 from incus_actors.state.queries import plans as plan_queries
@@ -140,7 +141,7 @@ async def test_a_damaged_archive_leaves_nothing(machine: Machine) -> None:
 def nothing_kept(machine: Machine, monkeypatch: pytest.MonkeyPatch) -> None:
     """Also small archives are unpacked while they come."""
 
-    async def refuse(_chunks: object) -> Path:
+    async def refuse(_chunks: object, _project: str) -> Path:
         raise AssertionError("an archive is kept on the disk")
 
     monkeypatch.setattr(arriving_backup, "AHEAD_BYTES", 1)
@@ -158,6 +159,21 @@ async def test_an_archive_is_unpacked_while_it_comes(machine: Machine) -> None:
     assert [one.name for one in machine.instances.snapshots.all_of("default", "c2")] == ["s0"]
     assert (machine.volume("e1") / "rootfs/etc/f").read_text() == "2\n"
     assert (machine.volume("e1") / "apply-template").exists()
+
+
+async def test_a_refused_archive_is_let_go_at_once(machine: Machine, monkeypatch: pytest.MonkeyPatch) -> None:
+    """The collector of garbage closed what read it, all at the same time, and the log had errors of that."""
+    made, items = list[Any](), imports._items
+
+    def noted(*given: Any) -> Any:
+        made.append(items(*given))
+        return made[-1]
+
+    data = await export(machine, compression_algorithm="none")
+    monkeypatch.setattr(imports, "_items", noted)
+    with pytest.raises(ApiError):
+        await take_in(machine, data[: len(data) * 2 // 3], "c2")
+    assert [one.ag_frame for one in made] == [None]
 
 
 @pytest.mark.usefixtures("nothing_kept")
@@ -188,7 +204,7 @@ async def test_a_client_that_goes_while_it_sends_leaves_nothing(
         raise ValueError("400, nonsense")
 
     imports = machine.instances.imports
-    run = await imports.take(broken(), partial(imports.restore, "default", "c2", "", limited=False))
+    run = await imports.take(broken(), partial(imports.restore, "default", "c2", "", limited=False), "default")
     with pytest.raises(ApiError, match=r"^The upload broke off: 400, nonsense$"):
         await run(ignore)
     assert_nothing_left(machine, "c1")

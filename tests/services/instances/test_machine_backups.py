@@ -65,7 +65,7 @@ async def export(machine: Machine) -> bytes:
 
 async def take_in(machine: Machine, data: bytes, name: str) -> None:
     imports = machine.instances.imports
-    upload = await imports.save_upload(chunks(data, 100_000))
+    upload = await imports.save_upload(chunks(data, 100_000), "default")
     try:
         await imports.restore("default", name, "", upload, ignore)
     finally:

@@ -243,9 +243,9 @@ async def test_a_backup_brings_no_uuid_that_an_instance_has(machine):
     post = backups.check_new("default", "c1", InstanceBackupsPost(compression_algorithm="none"))
     archive = b"".join([chunk async for chunk in await backups.stream("default", "c1", post)])
     first = machine.config("c1")["volatile.uuid"]
-    await imports.restore("default", "c2", "", await imports.save_upload(chunks(archive)), ignore)
+    await imports.restore("default", "c2", "", await imports.save_upload(chunks(archive), "default"), ignore)
     await machine.instances.life.delete("default", "c1")
-    await imports.restore("default", "c3", "", await imports.save_upload(chunks(archive)), ignore)
+    await imports.restore("default", "c3", "", await imports.save_upload(chunks(archive), "default"), ignore)
     assert [machine.config(name)["volatile.uuid"] == first for name in ("c2", "c3")] == [False, True]
 
 
@@ -279,3 +279,11 @@ async def test_a_member_tells_of_its_pools_what_their_drivers_do(machine, monkey
     monkeypatch.setattr(machine.storage, "pool_usage", mock.AsyncMock(return_value=Usage(1, 2)))
     found = await machine.server.cases.members.state()
     assert found.storage_pools["local"]["space"] == {"used": 1, "total": 2}
+
+
+async def test_a_device_that_names_what_is_not_there_is_404_as_in_incus(machine):
+    await machine.create("c1", source=NOTHING, devices=root("1MiB"))
+    disk, nic = {"type": "disk", "path": "/v", "source": "no"}, {"type": "nic", "network": "no"}
+    async with served(machine) as api:
+        for device, status in (({**disk, "pool": "local"}, 404), ({**disk, "pool": "no"}, 404), (nic, 404), ({}, 500)):
+            assert (await api("PATCH", "/1.0/instances/c1", {"devices": {"d": device}}))[0] == status

@@ -57,8 +57,8 @@ async def test_an_upload_ends_where_the_room_does(machine):
         await machine.image_service.add(images.Upload("default", too_long(), None))
 
 
-@pytest.mark.parametrize("kind", ["image", "iso"])
-async def test_uploads_that_are_kept_open_have_one_end_together(machine, monkeypatch, kind):
+@pytest.mark.parametrize("kinds", ["image image", "iso iso", "iso backup", "image backup", "iso image"])
+async def test_uploads_that_are_kept_open_have_one_end_together(machine, monkeypatch, kinds):
     monkeypatch.setattr(images, "LOOK_EVERY_BYTES", 1000)
     sent = asyncio.Event()
 
@@ -67,9 +67,11 @@ async def test_uploads_that_are_kept_open_have_one_end_together(machine, monkeyp
         sent.set()
         await asyncio.Event().wait()
 
-    async def upload() -> None:
+    async def upload(kind: str) -> None:
         if kind == "image":
             await machine.image_service.add(images.Upload("default", endless(), None))
+        elif kind == "backup":
+            await machine.instances.imports.save_upload(endless(), "default")
         else:
             await machine.volumes.requests.upload(
                 "local", "", "default", "v", endless(), Caller("unix", "root", ""), is_iso=True
@@ -77,11 +79,11 @@ async def test_uploads_that_are_kept_open_have_one_end_together(machine, monkeyp
 
     for _ in range(2):  # what has ended counts no more
         sent.clear()
-        first = spawn(upload(), name="upload")
+        first = spawn(upload(kinds.split()[0]), name="upload")
         async with asyncio.timeout(5):
             await sent.wait()
             with pytest.raises(MemberError, match=r"limits\.disk"):
-                await upload()
+                await upload(kinds.split()[1])
         first.cancel()
         await asyncio.wait({first})
 

@@ -215,7 +215,9 @@ class Tenant:
 
     async def _take_in(self) -> None:
         imports = self.machine.instances.imports
-        await imports.restore("default", "c2", "", await imports.save_upload(chunks(self.archive, 1 << 20)), ignore)
+        await imports.restore(
+            "default", "c2", "", await imports.save_upload(chunks(self.archive, 1 << 20), "default"), ignore
+        )
 
     async def _take_in_with(self, case: Case) -> None:
         """Whoever makes an archive says what he likes in its index. No program is started to find that."""

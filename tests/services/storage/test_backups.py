@@ -50,7 +50,7 @@ async def backup(machine, volume="v1", name="", **more) -> str:
 
 
 async def take_in(machine, data: bytes, name: str = "v2") -> None:
-    upload = await machine.volumes.backups.save_upload(stream(data))
+    upload = await machine.volumes.backups.save_upload(stream(data), "default")
     try:
         await machine.volumes.backups.import_backup("local", "default", name, upload)
     finally:
@@ -105,7 +105,7 @@ async def test_disks_and_images(machine):
     assert machine.volumes.life.get(at("v2")).content_type == "block"
     assert (place(machine, "v2") / "root.img").read_bytes() == (place(machine, "disk") / "root.img").read_bytes()
 
-    upload = await machine.volumes.backups.save_upload(stream(b"iso" * 1000))
+    upload = await machine.volumes.backups.save_upload(stream(b"iso" * 1000), "default")
     await machine.volumes.backups.import_iso("local", "default", "image", upload)
     upload.unlink()
     shown = machine.volumes.life.get(at("image"))
@@ -113,7 +113,7 @@ async def test_disks_and_images(machine):
     assert (place(machine, "image") / "root.img").read_bytes() == b"iso" * 1000
     with pytest.raises(MemberError, match='Volume of content type "iso" cannot be backed up'):
         await backup(machine, "image")
-    upload = await machine.volumes.backups.save_upload(stream(b""))
+    upload = await machine.volumes.backups.save_upload(stream(b""), "default")
     with pytest.raises(MemberError, match=r"^Size cannot be zero$"):
         await machine.volumes.backups.import_iso("local", "default", "empty", upload)
 
@@ -284,7 +284,7 @@ def packed(files: dict[str, bytes]) -> bytes:
 async def test_a_stream_of_orders_is_taken_from_administrators_only(machine, tmp_path):
     """`btrfs receive` follows the links that the stream itself has made."""
     index = b"name: ev\nbackend: dir\noptimized: true\ntype: custom\nconfig: {volume: {content_type: filesystem}}\n"
-    upload = await machine.volumes.backups.save_upload(stream(packed({"backup/index.yaml": index})))
+    upload = await machine.volumes.backups.save_upload(stream(packed({"backup/index.yaml": index})), "default")
     with pytest.raises(ForbiddenError, match="Optimized backups can only be imported by administrators"):
         await machine.volumes.backups.import_backup("local", "default", "ev", upload, limited=True)
     assert machine.database.scalar("SELECT COUNT(*) FROM storage_volumes WHERE name = 'ev'") == 0

@@ -107,7 +107,7 @@ class InstanceImportService:
         if queries.location_of(self._host.database(), project, name) is not None:
             raise BadRequestError(f'{FAILED}Entry for instance "{name}" already exists in the database')
 
-    async def take(self, chunks: AsyncIterator[bytes], restore: uploads.Use, project: str = "") -> uploads.Run:
+    async def take(self, chunks: AsyncIterator[bytes], restore: uploads.Use, project: str) -> uploads.Run:
         """Return what the operation of an import has to do, once everything has come. It is unpacked while it comes, if it can be."""
         return await uploads.take(self._store, chunks, restore, passes, project)
 
@@ -287,7 +287,7 @@ def kept_volatile(host: Host, config: Mapping[str, str], checked: CheckedRequest
 
 async def _items(
     archive: Archive | ArrivingArchive, index: InstanceIndex
-) -> AsyncIterator[tuple[str, AsyncIterator[bytes]]]:
+) -> AsyncGenerator[tuple[str, AsyncIterator[bytes]], None]:
     names, notes = (*(snapshot.name for snapshot in index.snapshots), ""), _notes(index)
     if isinstance(archive, ArrivingArchive):
         places = {name: backup_prefix(name, index.type) for name in names}

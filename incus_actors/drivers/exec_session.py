@@ -16,7 +16,7 @@ from typing import IO, Final, Self, cast
 
 from incus_actors.drivers.base import ExecError, ExecRequest
 from incus_actors.drivers.child import Conversation, Field
-from incus_actors.drivers.spares import Forks
+from incus_actors.drivers.forks import Forks
 from incus_actors.tasks import spawn
 
 _READ_BYTES = 65_536

@@ -58,7 +58,7 @@ with lazy.imports():
     from incus_actors.drivers.lxc.running import RunningContainer
     from incus_actors.drivers.lxc.start import Starter
     from incus_actors.drivers.measured import Measured, file_system
-    from incus_actors.drivers.spares import Forks
+    from incus_actors.drivers.forks import Forks
 
 log = logging.getLogger(__name__)
 

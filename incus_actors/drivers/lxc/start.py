@@ -21,7 +21,7 @@ from incus_actors.drivers.lxc import nics as lxc_nics
 from incus_actors.drivers.lxc.config import lxc_config
 from incus_actors.drivers.lxc.host import LxcHost, load_modules, require_parents
 from incus_actors.drivers.networks.network_helper import NetworkHelper
-from incus_actors.drivers.spares import Spares
+from incus_actors.drivers.forks import Spares
 from incus_actors.drivers.storage.pool_threads import on_pool
 from incus_actors.drivers.templates import apply_pending
 from incus_actors.model.config_values import is_true

@@ -7,7 +7,7 @@ from pathlib import Path
 from actor_kit import until
 
 from incus_actors.drivers import helpers
-from incus_actors.drivers.spares import Forks, Spares
+from incus_actors.drivers.forks import Forks, Spares
 
 HELPER = ("sh", "-c", "exec sleep 60", "sh")
 

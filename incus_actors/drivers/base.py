@@ -360,7 +360,7 @@ class InstanceDriver(Protocol):
 class Foresight(InstanceDriver, Protocol):
     """What an InstanceDriver may have besides: it does beforehand what would keep an instance from running."""
 
-    async def foresee(self, disk_name: str, volumes: Path | None, *, nics: bool = True) -> None:
+    async def foresee(self, volumes: Path | None, *, nics: bool = True) -> None:
         """An instance will stop here soon; with `volumes` start, from a volume that will be in that directory. `nics`: it may have some.
         Never raises an error, and nothing is lost if it comes otherwise."""
 

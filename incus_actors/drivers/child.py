@@ -62,9 +62,9 @@ def helper_argv(name: str, *arguments: str) -> list[str]:
     return [sys.executable, "-I", "-S", "-B", str(_HELPERS / f"{name}.py"), *arguments]
 
 
-def lasting_helper_argv(name: str, *arguments: str) -> list[str]:
-    """Return the command of a helper that stays, and has a `main`. It is imported, so its bytecode is used: compiling it would take a MiB
-    that is never given back."""
+def compiled_helper_argv(name: str, *arguments: str) -> list[str]:
+    """Return the command of a helper that has a `main`. It is imported, so its bytecode is used: compiling it would take some milliseconds, and
+    a MiB that is never given back."""
     code = f"import sys; sys.path.append({str(_HELPERS)!r}); import {name}; {name}.main()"
     return [sys.executable, "-I", "-S", "-B", "-c", code, *arguments]
 
@@ -271,13 +271,13 @@ async def run_helper(
     fields: Iterable[Field],
     *,
     timeout_s: float = 60.0,
-    spare: Conversation | None = None,
+    begun: Conversation | None = None,
 ) -> dict[str, str]:
-    """Run a helper of ours to its end; return its answer as a mapping. `spare`: the same one, started before (spares.py).
+    """Run a helper of ours to its end; return its answer as a mapping. `begun`: the same one, started otherwise.
 
     A message with the key "error" raises DriverError with that text (and "log" as excerpt). Cancelling kills the helper.
     """
-    begun = spare or await Conversation.begin(helper_argv(name, *arguments))
+    begun = begun or await Conversation.begin(helper_argv(name, *arguments))
     async with asyncio.timeout(timeout_s), begun as talk:
         talk.send(fields)
         if (message := await talk.receive()) is not None:

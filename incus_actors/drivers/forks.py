@@ -1,7 +1,6 @@
-"""Helpers that are started before they are needed: where somebody waits for an instance to run, each start of a program counts.
+"""A helper that is loaded once and forks for each use: where somebody waits for an instance or a command, each start of a program counts.
 
-Owns processes that do nothing yet, by the name of whom they are for, and those that fork for each command. Used by drivers/lxc/start.py
-and its driver; must never keep one that nobody has come for.
+Owns that process. Used by the driver of containers; must never keep it when nobody has come for a while.
 """
 
 from __future__ import annotations
@@ -12,50 +11,9 @@ from collections.abc import Sequence
 from typing import Final
 
 from incus_actors.drivers.child import FAREWELL_S, Child, Conversation, Watched, readable
-from incus_actors.tasks import spawn
 
 IDLE_S: Final = 60.0
 FULL_S: Final = 0.01  #: until there is room for another order
-
-
-class Spares:
-    """Helpers of one kind. `argv`: their command."""
-
-    def __init__(self, argv: Sequence[str], *, idle_s: float = IDLE_S) -> None:
-        self._argv = argv
-        self._idle_s = idle_s
-        self._waiting: dict[str, tuple[Conversation, asyncio.TimerHandle]] = {}
-
-    async def foresee(self, name: str) -> None:
-        """Have one for `name`; asked again, it is kept for longer. Raises OSError."""
-        talk = self.take(name) or await Conversation.begin(self._argv)
-        if name in self._waiting:  # two have foreseen the same
-            await talk.finish()
-            return
-        timer = asyncio.get_running_loop().call_later(self._idle_s, self._give_up, name)
-        self._waiting[name] = talk, timer
-
-    def take(self, name: str) -> Conversation | None:
-        """Return the one for `name`, which is the caller's from now on; None if there is none."""
-        talk, timer = self._waiting.pop(name, (None, None))
-        if talk is None or timer is None:
-            return None
-        timer.cancel()
-        if talk.child.exit_code >= 0:
-            talk.hang_up()
-            return None
-        return talk
-
-    def _give_up(self, name: str) -> None:
-        talk, _ = self._waiting.pop(name)
-        spawn(talk.finish(), name=f"end a spare helper of {name}")
-
-    async def close(self) -> None:
-        """End all."""
-        for name in list(self._waiting):
-            talk = self.take(name)
-            if talk is not None:
-                await talk.finish()
 
 
 class Forks:
@@ -67,8 +25,10 @@ class Forks:
         self._one: tuple[Child, socket.socket] | None = None
         self._timer: asyncio.TimerHandle | None = None
 
-    async def begin(self, *, stdin: int, stdout: int, stderr: int | None = None) -> Conversation:
-        """Return the conversation with a new process. Raises OSError."""
+    async def begin(
+        self, *, stdin: int | None = None, stdout: int | None = None, stderr: int | None = None
+    ) -> Conversation:
+        """Return the conversation with a new process; of its stdio only the last ones may be left out. Raises OSError."""
         given = [one for one in (stdin, stdout, stderr) if one is not None]
         try:
             return await self._begin(given)
@@ -90,8 +50,8 @@ class Forks:
             raise
         return Conversation(child, reader, writer)
 
-    def _order(self, descriptors: Sequence[int]) -> bool:
-        """Have it fork, and start it if it isn't there; False when it has to do first what was ordered before. Raises OSError."""
+    def warm_up(self) -> socket.socket:
+        """Start it if it isn't there, and keep it for another while; return where it takes orders. Raises OSError."""
         if self._timer is not None:
             self._timer.cancel()
         self._timer = asyncio.get_running_loop().call_later(self._idle_s, self.end)
@@ -101,8 +61,12 @@ class Forks:
             with theirs:
                 number = theirs.fileno()
                 self._one = Child([*self._argv, str(number)], pass_fds=[number]), ours
+        return self._one[1]
+
+    def _order(self, descriptors: Sequence[int]) -> bool:
+        """Have it fork; False when it has to do first what was ordered before. Raises OSError."""
         try:
-            socket.send_fds(self._one[1], [b"."], descriptors)
+            socket.send_fds(self.warm_up(), [b"."], descriptors)
         except BlockingIOError:
             return False
         return True

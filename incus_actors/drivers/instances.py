@@ -93,13 +93,11 @@ class InstanceDrivers:
         """Make the volume fit to start."""
         await self.of(spec.type).prepare(spec)
 
-    async def foresee(
-        self, instance_type: str, disk_name: str, volumes: Path | None = None, *, nics: bool = True
-    ) -> None:
+    async def foresee(self, instance_type: str, volumes: Path | None = None, *, nics: bool = True) -> None:
         """Have the driver do beforehand what it can, if an instance will stop here soon, or start from a volume in `volumes`."""
         driver = self._by_type.get(instance_type)
         if isinstance(driver, Foresight):
-            await driver.foresee(disk_name, volumes, nics=nics)
+            await driver.foresee(volumes, nics=nics)
 
     async def start(self, spec: InstanceSpec) -> RunState:
         """Start, return once it runs."""

@@ -118,7 +118,7 @@ async def _run(programs: Mapping[str, tuple[str, TemplateContext]], found: Rende
     fields = [("library", str(library)), ("given", await asyncio.to_thread(_given, programs))]
     try:
         helper = await Conversation.begin(confined_helper("template_helper", reads=(library,)))
-        answer = await run_helper("template_helper", [], fields, timeout_s=_HELPER_S, spare=helper)
+        answer = await run_helper("template_helper", [], fields, timeout_s=_HELPER_S, begun=helper)
     except (DriverError, TimeoutError):  # it was ended, or ended itself
         found.wrong.update(dict.fromkeys(programs, "they take too much time or memory"))
         return

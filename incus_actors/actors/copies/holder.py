@@ -185,7 +185,7 @@ class CopyHolder:
             with contextlib.suppress(ApiError):  # whoever takes it over says what is wrong
                 pool, _ = self._pool(pools.get((record.project, record.name), ""))
                 volume = VolumeSpec(pool, record.name, record.project, record.type)
-                await host.driver.foresee(record.type, volume.disk_name, host.volume_path(volume).parent)
+                await host.driver.foresee(record.type, host.volume_path(volume).parent)
 
     # --- what becomes of them -------------------------------------------------------------------------------
 

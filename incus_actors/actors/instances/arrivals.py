@@ -166,7 +166,7 @@ class ArrivalsActor(Actor):
             raise NotFoundError("Instance not found")
         volume = self._room_for(record, message.pool, record.project, record.name, alone=False)[0]
         await disks.look(self._host, record.project, {}, record.expanded_devices)
-        await self._host.driver.foresee(volume.kind, volume.disk_name, self._host.volume_path(volume).parent)
+        await self._host.driver.foresee(volume.kind, self._host.volume_path(volume).parent)
 
     async def _take_in(self, message: Arrive, ready: asyncio.Future[list[object]]) -> None:
         """Leaving this without the switch of places undoes it: files and row go."""
@@ -223,7 +223,7 @@ class ArrivalsActor(Actor):
                 continue
             yield item, _whole(first, chunks)
             around = self._host.volume_path(volume).parent
-            await self._host.driver.foresee(volume.kind, volume.disk_name, around)
+            await self._host.driver.foresee(volume.kind, around)
             await self._tell(message, item)
 
     async def _tell(self, message: Arrive, item: str) -> None:

@@ -126,7 +126,7 @@ class MovePlans:
         departure = self._departure(record, volume, options, stopped)
         await forget_moments(host, self._system, volume)  # of an earlier try
         if departure.stop is not None:
-            await host.driver.foresee(record.type, volume.disk_name)
+            await host.driver.foresee(record.type)
         with offered(host, departure) as secret, offered(host, backups) as kept:
             wish = Arrive(record.id, host.member_id(), work.plan.claim, secret, work.details[POOL], project, name, kept)
             try:

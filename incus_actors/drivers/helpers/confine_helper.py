@@ -191,5 +191,6 @@ def run(words: "list[str]") -> int:
     return 125
 
 
-if __name__ == "__main__":
+def main() -> None:
+    """Be what `run` is told by the command line."""
     sys.exit(run(sys.argv[1:]))

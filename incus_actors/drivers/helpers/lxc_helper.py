@@ -1,6 +1,6 @@
 """Starts containers and runs commands inside them through liblxc, then ends (docs/design.md D14).
 
-Owns the processes in which liblxc may fork. Executed by drivers/lxc/driver.py; must stay small (it is loaded for each start: 9 ms, 9 MB;
+Owns the processes in which liblxc may fork. Executed by drivers/lxc/driver.py; must stay small (each container's monitor is a fork of it; starts and
 commands come from one that forks for each) and must never keep running once the daemon's end of the socket is closed.
 """
 
@@ -46,11 +46,32 @@ def configure(container: object, items: list[str]) -> str:
     return ""
 
 
+def disk_hook(control: int, path: str) -> str:
+    """Return the hook that gives a container its disks. All it does is to wake a fork of ours, which has loaded mount_helper.py meanwhile: to
+    start Python then would be a quarter of a start."""
+    (asked, ask), (answer, answering) = os.pipe(), os.pipe()
+    if os.fork() == 0:
+        try:
+            for descriptor in (control, ask, answer):
+                os.close(descriptor)
+            import mount_helper  # type: ignore[import-not-found]
+
+            if (pid := os.read(asked, 32).decode().strip()) and mount_helper.hook(path, pid):
+                os.write(answering, b"\n")
+        finally:
+            os._exit(0)  # without an answer the hook fails
+    os.close(asked)
+    os.close(answering)
+    ours = f"/proc/{os.getpid()}/fd"
+    return f"/bin/sh -c 'echo $LXC_PID >{ours}/{ask} && read -r done <{ours}/{answer}'"
+
+
 def start(control: int, module: object, fields: Fields) -> None:
     """Start a container with a monitor of liblxc as its parent; answer with the pid of init."""
     one = dict(fields)
     container = module.Container(one["name"], one["path"])  # type: ignore[attr-defined]
-    if refused := configure(container, all_of(fields, "config")):
+    hooks = [f"lxc.hook.start-host={disk_hook(control, path)}" for path in all_of(fields, "disks")]
+    if refused := configure(container, [*all_of(fields, "config"), *hooks]):
         send(control, error=f"liblxc refused {refused}")
         return
     # Where it finds newuidmap, liblxc starts it four times, each with a shell. Root may write id maps itself, and what the host has
@@ -279,7 +300,7 @@ def forked(orders: int) -> int:
 
 
 def main() -> None:
-    """Run `<command> <directory of _lxc> <socket>`."""
+    """Run `<command> <directory of _lxc> <socket>`. What "forks" makes runs a command, unless its field `do` says otherwise."""
     command, directory, number = sys.argv[1:4]
     sys.path.insert(0, directory)
     import _lxc  # type: ignore[import-not-found]
@@ -294,9 +315,8 @@ def main() -> None:
     fields = receive(control)
     if not fields:
         return
-    {"start": start, "exec": execute, "permit": permit, "console": console, "check": check}[command](
-        control, _lxc, fields
-    )
+    commands = {"start": start, "exec": execute, "permit": permit, "console": console, "check": check}
+    commands[dict(fields).get("do", command)](control, _lxc, fields)
     os._exit(0)  # no time for the interpreter's farewell: the daemon waits for our end
 
 

@@ -1,7 +1,7 @@
 """Mounts directories and files of the host inside a container, and takes them out again.
 
-Owns one process that enters the namespaces of the container. Executed by drivers/lxc/disks.py as root, and by liblxc
-as a hook when everything is set up and init has not begun. Every path
+Owns one process that enters the namespaces of the container. Executed by drivers/lxc/disks.py as root, and called by lxc_helper.py
+when everything is set up and init has not begun. Every path
 inside is resolved after entering, as root of the container, so that nothing outside can be reached through it.
 """
 
@@ -252,22 +252,20 @@ def remove_target(target: str, made: str) -> None:
         return  # something is in it, or mounted on it, or it is gone
 
 
-def hook(path: str) -> int:
-    """Run as liblxc's hook; the reason of a failure goes into a file for the daemon."""
+def hook(path: str, pid: str) -> bool:
+    """Return whether `begin` has succeeded; the reason of a failure goes into a file for the daemon."""
     with open(f"{path}.error", "w") as file:  # now: later we may be inside, where no such path is
         try:
-            begin(path, os.environ["LXC_PID"])
+            begin(path, pid)
         except Exception as error:  # a path of a thousand directories is a RecursionError
             file.write(str(error))
-            return 1
-    return 0
+            return False
+    return True
 
 
 def main() -> int:
-    """Run `attach <socket>`, `detach <socket>`, `look <socket>` or `hook <file>`; what liblxc appends for a hook is left alone."""
+    """Run `attach <socket>`, `detach <socket>` or `look <socket>`."""
     command, argument = sys.argv[1:3]
-    if command == "hook":
-        os._exit(hook(argument))  # no time for the interpreter's farewell: the container waits
     control = int(argument)
     os.set_inheritable(control, False)
     request = dict(receive(control))

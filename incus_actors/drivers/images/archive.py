@@ -106,7 +106,7 @@ async def validate(
     files = (metadata,) if rootfs is None else (metadata, rootfs)
     try:
         reader = await Conversation.begin(confined_helper("archive_helper", reads=(*files, Path(_yaml_directory()))))
-        answer = await run_helper("archive_helper", [], fields, timeout_s=timeout_s, spare=reader)
+        answer = await run_helper("archive_helper", [], fields, timeout_s=timeout_s, begun=reader)
     except TimeoutError as error:
         raise BadRequestError("Invalid image: it takes too long to read") from error
     if "invalid" in answer:

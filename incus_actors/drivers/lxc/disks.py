@@ -6,14 +6,13 @@ daemon that comes later. Called by drivers/lxc/driver.py; the mounting itself is
 
 from __future__ import annotations
 
-import shlex
 from collections.abc import Mapping
 from pathlib import Path
 from typing import Final
 
 from incus_actors.domain.disk_devices import inside_path, is_required
 from incus_actors.drivers.base import DriverError, InstanceSpec
-from incus_actors.drivers.child import decode_fields, encode_fields, helper_argv, run_helper
+from incus_actors.drivers.child import decode_fields, encode_fields, run_helper
 from incus_actors.drivers.lxc import device_notes
 from incus_actors.model.config_values import is_true
 
@@ -39,9 +38,9 @@ def note(spec: InstanceSpec, disks: Mapping[str, Disk]) -> None:
 
 
 def note_started(spec: InstanceSpec) -> None:
-    """Record what a container was given with `start_command`, and which mount points were made for it."""
+    """Record what a container was given after `note_wanted`, and which mount points were made for it."""
     try:
-        made = dict(decode_fields(_start_file(spec, ".made").read_bytes()[4:]))
+        made = dict(decode_fields(start_file(spec, ".made").read_bytes()[4:]))
     except (OSError, ValueError):
         made = {}
     note(spec, {name: _with_made(disk, made.get(disk["path"], "")) for name, disk in disks_of(spec).items()})
@@ -130,13 +129,14 @@ async def is_there(disk: Disk) -> bool:
         raise DriverError(f'Source path "{source}" is held by an instance that has it') from None
 
 
-async def start_command(spec: InstanceSpec) -> str:
-    """Write down what a container gets before its init begins; return liblxc's hook for it, "" without disks.
+async def note_wanted(spec: InstanceSpec) -> None:
+    """Write what a container gets before its init begins to `start_file`; without disks there is none.
 
     Raises DriverError for a source that is missing.
     """
     made = {disk["path"]: disk.get(_MADE, "") for disk in noted(spec).values()}
-    _start_file(spec, ".made").unlink(missing_ok=True)
+    for suffix in ("", ".made", ".error"):
+        start_file(spec, suffix).unlink(missing_ok=True)
     requests = []
     for name, disk in disks_of(spec).items():
         try:
@@ -145,24 +145,21 @@ async def start_command(spec: InstanceSpec) -> str:
             raise DriverError(f'Failed to start device "{name}": {error}') from error
         if request:
             requests.append(request)
-    if not requests:
-        return ""
-    path = _start_file(spec)
-    requests.sort(key=lambda request: request["target"])
-    path.write_bytes(b"".join(encode_fields(request.items()) for request in requests))
-    _start_file(spec, ".error").unlink(missing_ok=True)
-    return shlex.join(helper_argv("mount_helper", "hook", str(path)))
+    if requests:
+        requests.sort(key=lambda request: request["target"])
+        start_file(spec).write_bytes(b"".join(encode_fields(request.items()) for request in requests))
 
 
 def start_error(spec: InstanceSpec) -> str:
     """Return why the disks could not be given to a starting container, "" if that wasn't it."""
     try:
-        return _start_file(spec, ".error").read_text()
+        return start_file(spec, ".error").read_text()
     except OSError:
         return ""
 
 
-def _start_file(spec: InstanceSpec, suffix: str = "") -> Path:
+def start_file(spec: InstanceSpec, suffix: str = "") -> Path:
+    """Return where the helper reads which disks a starting container gets; with a suffix, what it answers."""
     return spec.instance_dir / f"start-disks{suffix}"
 
 

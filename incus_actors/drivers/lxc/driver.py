@@ -34,7 +34,7 @@ from incus_actors.drivers.base import (
     RunStatus,
     StopTimeoutError,
 )
-from incus_actors.drivers.child import helper_argv, run_helper
+from incus_actors.drivers.child import compiled_helper_argv, run_helper
 from incus_actors.drivers.file_access import Command, FileHelper, FileHelpers
 from incus_actors.drivers.instance_directories import remove_directories, rename_directories
 from incus_actors.drivers.lxc import liblxc, notify
@@ -48,6 +48,7 @@ from incus_actors.tasks import spawn
 
 with lazy.imports():
     from incus_actors.drivers.exec_session import HelperExecSession
+    from incus_actors.drivers.forks import Forks
     from incus_actors.drivers.limits import changed_files, limit_files
     from incus_actors.drivers.lxc import access as lxc_access
     from incus_actors.drivers.lxc import devices as lxc_devices
@@ -58,7 +59,6 @@ with lazy.imports():
     from incus_actors.drivers.lxc.running import RunningContainer
     from incus_actors.drivers.lxc.start import Starter
     from incus_actors.drivers.measured import Measured, file_system
-    from incus_actors.drivers.forks import Forks
 
 log = logging.getLogger(__name__)
 
@@ -74,10 +74,10 @@ class LxcDriver:
         self._rebooting: dict[Path, tuple[RunningContainer, asyncio.Task[None]]] = {}
         self._leaving: dict[Path, asyncio.Task[None]] = {}  #: containers that have ended, and are being tidied up after
         self._extension = liblxc.extension_directory()
-        self._starter = lazy.built(Starter, self._host, self._helper, self._extension)
+        self._forks = lazy.built(Forks, compiled_helper_argv("lxc_helper", "forks", str(self._extension)))
+        self._starter = lazy.built(Starter, self._host, self._helper, self._forks)
         self._files = lazy.built(FileHelpers)
         self._consoles = lazy.built(lambda: lxc_access.Consoles(self._extension))
-        self._commands = lazy.built(Forks, helper_argv("lxc_helper", "forks", str(self._extension)))
         self.info = DriverInfo("lxc", "", maps_ids=True, confines=True)
 
     # --- what is possible here ---
@@ -113,13 +113,13 @@ class LxcDriver:
         """Make the volume fit to start: owners for the id map (unless the mount maps them), directories."""
         await self._starter.prepare(spec)
 
-    async def foresee(self, disk_name: str, volumes: Path | None, *, nics: bool = True) -> None:
+    async def foresee(self, volumes: Path | None, *, nics: bool = True) -> None:
         """See Foresight."""
         with contextlib.suppress(ApiError, OSError):  # whoever needs it says what is wrong
             if nics:
                 await self._helper.warm_up()
             if volumes is not None:
-                await self._starter.spares.foresee(disk_name)
+                self._forks.warm_up()
                 await self._host.owners.idmapped_mounts(volumes)
 
     async def start(self, spec: InstanceSpec) -> RunState:
@@ -276,7 +276,7 @@ class LxcDriver:
             raise BadRequestError("Instance is frozen")
         fields = [("name", spec.disk_name), ("path", str(self._host.lxc_path))]
         fields += [("limit", f"{name}={value}") for name, value in process_limits(running.spec.config)]
-        return await HelperExecSession.begin(self._commands, fields, request)
+        return await HelperExecSession.begin(self._forks, fields, request)
 
     async def files(self, spec: InstanceSpec, command: Command, fields: Sequence[tuple[str, str]] = ()) -> FileHelper:
         """Return a helper that does `command` at the container's files, running or not. Raises DriverError."""
@@ -373,8 +373,7 @@ class LxcDriver:
             await self._consoles.end(running.spec.instance_dir)
         self._running.clear()
         await self._files.end_all()
-        await self._starter.spares.close()
-        await self._commands.close()
+        await self._forks.close()
         await self._helper.close()
 
     # --- inside ---

@@ -8,11 +8,11 @@ from __future__ import annotations
 
 import contextlib
 import logging
-from pathlib import Path
 
 from incus_actors.drivers import idmap
 from incus_actors.drivers.base import DriverError, InstanceSpec
-from incus_actors.drivers.child import helper_argv, run_helper
+from incus_actors.drivers.child import run_helper
+from incus_actors.drivers.forks import Forks
 from incus_actors.drivers.instance_directories import make_directories
 from incus_actors.drivers.lxc import devices as lxc_devices
 from incus_actors.drivers.lxc import disks as lxc_disks
@@ -21,7 +21,6 @@ from incus_actors.drivers.lxc import nics as lxc_nics
 from incus_actors.drivers.lxc.config import lxc_config
 from incus_actors.drivers.lxc.host import LxcHost, load_modules, require_parents
 from incus_actors.drivers.networks.network_helper import NetworkHelper
-from incus_actors.drivers.forks import Spares
 from incus_actors.drivers.storage.pool_threads import on_pool
 from incus_actors.drivers.templates import apply_pending
 from incus_actors.model.config_values import is_true
@@ -32,11 +31,10 @@ log = logging.getLogger(__name__)
 class Starter:
     """Of one driver."""
 
-    def __init__(self, host: LxcHost, helper: NetworkHelper, extension: Path | None) -> None:
+    def __init__(self, host: LxcHost, helper: NetworkHelper, forks: Forks) -> None:
         self._host = host
         self._helper = helper
-        self._extension = extension
-        self.spares = Spares(helper_argv("lxc_helper", "start", str(extension)))
+        self._forks = forks
 
     async def prepare(self, spec: InstanceSpec) -> None:
         """Make the volume fit to start: owners for the id map (unless the mount maps them), directories."""
@@ -57,6 +55,7 @@ class Starter:
     async def configuration(self, spec: InstanceSpec) -> tuple[list[tuple[str, str]], InstanceSpec]:
         """Make all that a start needs on this machine; return what liblxc is told, and the instance with its device nodes
         as disks. Raises BadRequestError, DriverError."""
+        self._forks.warm_up()
         await self.prepare(spec)
         await require_parents(spec)
         idmap.check_given(spec.idmap)
@@ -66,8 +65,7 @@ class Starter:
         facts = await self._host.facts(spec)
         items = lxc_config(spec, facts)
         given = lxc_devices.with_nodes(spec)
-        if disk_hook := await lxc_disks.start_command(given):
-            items.append(("lxc.hook.start-host", disk_hook))
+        await lxc_disks.note_wanted(given)
         facts.seccomp_file.write_text(seccomp.policy(spec.config, restricted=spec.restricted))
         facts.post_stop_hook.write_text(liblxc.POST_STOP_HOOK)
         (spec.instance_dir / liblxc.REBOOT_MARKER).unlink(missing_ok=True)
@@ -80,11 +78,11 @@ class Starter:
         with contextlib.suppress(FileNotFoundError):
             spec.log_file.rename(spec.log_file.with_suffix(".log.old"))
         await self._with_nics(spec)
-        fields = [("name", spec.disk_name), ("path", str(self._host.lxc_path))]
+        fields = [("do", "start"), ("name", spec.disk_name), ("path", str(self._host.lxc_path))]
+        fields += [("disks", str(wanted)) for wanted in (lxc_disks.start_file(spec),) if wanted.exists()]
         fields += [("config", f"{key}={value}") for key, value in items]
         try:
-            spare = self.spares.take(spec.disk_name)
-            answer = await run_helper("lxc_helper", ["start", str(self._extension)], fields, spare=spare)
+            answer = await run_helper("lxc_helper", ["start"], fields, begun=await self._forks.begin())
         except DriverError as error:
             await self._host.remove_groups(spec, kill=True)
             await lxc_devices.ended(self._helper, spec)

@@ -303,7 +303,7 @@ class InstanceCreator:
                 if checked.post.start:  # its helpers load while its files are made
                     nics = any(device.get("type") == "nic" for device in plan.spec.devices.values())
                     around = self._host.volume_path(volume).parent
-                    await self._host.driver.foresee(volume.kind, volume.disk_name, around, nics=nics)
+                    await self._host.driver.foresee(volume.kind, around, nics=nics)
                 volume = await self._plans.run(creation, contents, subject_id=instance_id, stays=report.stays)
                 self._tell_created(instance_id, volume.pool.name, caller)
                 if checked.post.start:

@@ -272,9 +272,10 @@ def test_paths_are_those_inside_however_they_are_written(tmp_path: Path) -> None
 async def test_an_optional_disk_may_be_missing(tmp_path: Path) -> None:
     devices = {"o": disk(tmp_path / "gone", "/x", optional="true")}
     spec = InstanceSpec("c", "default", tmp_path, tmp_path, tmp_path, devices=devices)
-    assert await lxc_disks.start_command(spec) == ""
+    await lxc_disks.note_wanted(spec)
+    assert not lxc_disks.start_file(spec).exists()
     with pytest.raises(DriverError, match="Missing source path"):
-        await lxc_disks.start_command(replace(spec, devices={"o": disk(tmp_path / "gone", "/x", optional="false")}))
+        await lxc_disks.note_wanted(replace(spec, devices={"o": disk(tmp_path / "gone", "/x", optional="false")}))
 
 
 async def test_a_directory_of_a_volume_that_another_container_holds_is_not_waited_for(
@@ -290,6 +291,6 @@ async def test_a_directory_of_a_volume_that_another_container_holds_is_not_waite
         stuck_kit.held(tmp_path / "notes", tmp_path / "volume/shared"),
         pytest.raises(DriverError, match="is held by an instance"),
     ):
-        await lxc_disks.start_command(spec)
+        await lxc_disks.note_wanted(spec)
     with pytest.raises(DriverError, match="Missing source path"):
-        await lxc_disks.start_command(spec)
+        await lxc_disks.note_wanted(spec)

@@ -69,7 +69,7 @@ async def test_nothing_is_left_behind(lxc_machine: Machine) -> None:
     descriptors = len(os.listdir("/proc/self/fd"))
     for hurry in (False, True):
         if hurry:
-            await driver.foresee(spec.disk_name, spec.volume_dir.parent)  # type: ignore[attr-defined]
+            await driver.foresee(spec.volume_dir.parent)  # type: ignore[attr-defined]
         await driver.start(spec)
         await driver.state(spec)
         await lxc_machine.run(spec, "true", interactive=True)
@@ -86,7 +86,7 @@ async def test_nothing_is_left_behind(lxc_machine: Machine) -> None:
     assert not spec.log_dir.exists()
     assert not spec.volume_dir.exists()
     await driver._helper.close()  # type: ignore[attr-defined]
-    await driver._commands.close()  # type: ignore[attr-defined]
+    await driver._forks.close()  # type: ignore[attr-defined]
     assert len(os.listdir("/proc/self/fd")) <= descriptors, "fewer: those of earlier tests were collected"
 
 

@@ -60,7 +60,7 @@ async def unpack(image: ImageFiles, target: Path, progress: Progress | None) -> 
         await check_beside(target, {})
         await on_pool(_close, target)
         return
-    if await on_pool(packed.is_file) and not await on_pool(packed.is_symlink):
+    if await on_pool(lambda: packed.is_file() and not packed.is_symlink()):
         if arrival is not None:
             raise DriverError("A disk is made of a whole image only: its header has not been checked yet")
         await disk_of(packed, target, progress, room)
@@ -81,7 +81,7 @@ async def unpack(image: ImageFiles, target: Path, progress: Progress | None) -> 
             file = image.rootfs_file if arrival is None else Path(f"/proc/self/fd/{arrival.file}")
             command = _tar(rootfs, sniff(file)[1], "")
         await _extract(command, rootfs, image.rootfs_file, progress, arrival, room)
-    if await on_pool(rootfs.is_symlink) or not await on_pool(rootfs.is_dir):
+    if await on_pool(lambda: rootfs.is_symlink() or not rootfs.is_dir()):
         raise DriverError("Failed to unpack the image: it has no root file system")
     await on_pool(_close, target)
 

@@ -249,7 +249,7 @@ class LxcHost:
     async def remove_groups(self, spec: InstanceSpec, *, kill: bool = False) -> None:
         """Remove the groups of an instance that does not run. Raises DriverError if the kernel will not."""
         groups = (self.group(spec), monitor_group(self.parent, spec), files_group(self.parent, spec))
-        if not any((root / group).exists() for root in self.layout.roots() for group in groups):
+        if not any(os.access(f"{root}/{group}", os.F_OK) for root in self.layout.roots() for group in groups):
             return
         for group in groups:
             left = await cgroups.in_thread(cgroups.remove, self.layout, group, kill=kill)

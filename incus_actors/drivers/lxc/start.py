@@ -40,7 +40,7 @@ class Starter:
         """Make the volume fit to start: owners for the id map (unless the mount maps them), directories."""
         make_directories(spec)
         # A link would make the host its root
-        if await on_pool(spec.rootfs.is_symlink) or not await on_pool(spec.rootfs.is_dir):
+        if await on_pool(lambda: spec.rootfs.is_symlink() or not spec.rootfs.is_dir()):
             raise DriverError(f"The root file system of {spec.name} is missing: {spec.rootfs}")
         base = (0, 0)
         if not spec.privileged and not await self._host.owners.idmapped_mounts(spec.volume_dir):

@@ -60,19 +60,22 @@ class ProjectService:
 
     # -- reading ------------------------------------------------------------------------------------------------------
 
-    def list(self) -> list[Project]:
-        """Return all projects in order of name."""
+    def list(self, caller: Caller | None = None) -> list[Project]:
+        """Return all projects that the caller may use, in order of name."""
         contents: dict[str, list[ProjectEntity]] = {}
         for entity in queries.entities(self._database):
             contents.setdefault(entity.project, []).append(entity)
-        return [_shown(row, contents.get(row.name, [])) for row in queries.projects(self._database)]
+        rows = [row for row in queries.projects(self._database) if caller is None or caller.may_use(row.name)]
+        return [_shown(row, contents.get(row.name, [])) for row in rows]
 
-    def get(self, name: str) -> Project:
-        """Return one project. Raises NotFoundError."""
+    def get(self, name: str, caller: Caller | None = None) -> Project:
+        """Return one project. Raises ForbiddenError, NotFoundError."""
+        _check_caller(caller, name)
         return _shown(self._row(name), queries.entities(self._database, name))
 
-    def state(self, name: str) -> ProjectState:
-        """Return limits and usage. Raises NotFoundError."""
+    def state(self, name: str, caller: Caller | None = None) -> ProjectState:
+        """Return limits and usage. Raises ForbiddenError, NotFoundError."""
+        _check_caller(caller, name)
         row = self._row(name, "Fetch project database object: Project not found")
         records = instance_queries.all_of(self._database, projects=[name])
         kinds = [record.type for record in records]
@@ -274,6 +277,12 @@ def _feature_changes(old: Mapping[str, str], new: Mapping[str, str]) -> tuple[li
 
 def _empty(contents: list[ProjectEntity]) -> bool:
     return all(entity.kind == "profile" and entity.name == "default" for entity in contents)
+
+
+def _check_caller(caller: Caller | None, name: str) -> None:
+    """Raise ForbiddenError, whether there is such a project or not, for who may not use it."""
+    if caller is not None and not caller.may_use(name):
+        raise ForbiddenError
 
 
 def _shown(row: ProjectRow, contents: list[ProjectEntity]) -> Project:

@@ -5,6 +5,7 @@ from __future__ import annotations
 import pytest
 
 from incus_actors.errors import BadRequestError, ForbiddenError, MemberError, NotFoundError
+from incus_actors.model.caller import Caller
 from incus_actors.model.resources import NamePost, PoolsPost, ProfilesPost, ProjectPut, ProjectsPost
 
 
@@ -17,6 +18,11 @@ async def test_a_new_project_has_features_and_a_profile(kit):
     )
     assert shown.used_by == ["/1.0/profiles/default?project=pr1"]
     assert [project.name for project in projects.list()] == ["default", "pr1"]
+    tenant = Caller("tls", "abc", "", trusted=True, projects=frozenset({"pr1"}))
+    assert projects.list(tenant) == [projects.get("pr1", tenant)]
+    for read in (projects.get, projects.state):
+        with pytest.raises(ForbiddenError):
+            read("default", tenant)
 
 
 @pytest.mark.parametrize(

@@ -7,7 +7,6 @@ from __future__ import annotations
 
 from aiohttp import hdrs, web
 
-from incus_actors.errors import ForbiddenError
 from incus_actors.model.resources import NamePost, ProjectPut, ProjectsPost
 from incus_actors.rest.context import caller, gateway
 from incus_actors.rest.http import (
@@ -42,17 +41,12 @@ def routes() -> list[RouteSpec]:
 
 
 def _name(request: web.Request) -> str:
-    """Return the project's name. Raises ForbiddenError if the caller may not see it."""
-    name = request.match_info["name"]
-    if not caller(request).may_use(name):
-        raise ForbiddenError
-    return name
+    return request.match_info["name"]
 
 
 async def get_projects(request: web.Request) -> web.StreamResponse:
     """GET /1.0/projects."""
-    requestor = caller(request)
-    found = [project for project in gateway(request).services.projects.list() if requestor.may_use(project.name)]
+    found = gateway(request).services.projects.list(caller(request))
     return await listed(request, found, lambda one: url_of("projects", one.name))
 
 
@@ -64,13 +58,13 @@ async def post_projects(request: web.Request) -> web.StreamResponse:
 
 async def get_project(request: web.Request) -> web.StreamResponse:
     """GET one."""
-    found = gateway(request).services.projects.get(_name(request))
+    found = gateway(request).services.projects.get(_name(request), caller(request))
     return sync(found, etag=etag_of([found.config, found.description]))
 
 
 async def get_project_state(request: web.Request) -> web.StreamResponse:
     """GET limits and usage."""
-    return sync(gateway(request).services.projects.state(_name(request)))
+    return sync(gateway(request).services.projects.state(_name(request), caller(request)))
 
 
 async def change_project(request: web.Request) -> web.StreamResponse:

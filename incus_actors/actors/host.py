@@ -215,6 +215,7 @@ class Host(Struct, dict=True):
     sockets: dict[str, Callable[[Wire], Awaitable[None]]] = field(default_factory=dict)
     #: Custom volumes, by id, that are being copied in order to be removed: no instance is given one
     leaving_volumes: set[int] = field(default_factory=set)
+    replaced_volumes: Counter[int] = field(default_factory=Counter)  #: nor one that is being restored or refreshed
     #: When its plan was made → why an instance that came does not run
     arrived: dict[str, str] = field(default_factory=dict)
     exposed_s: Callable[[], Mapping[int, float]] = dict  #: instance → what would be lost if this member died now

@@ -91,6 +91,7 @@ class FileHelper:
 
     def kill(self) -> None:
         """End it now: what it held of the instance's volume is free when `close` returns."""
+        self._closed = True
         self._talk.child.kill()
 
     async def close(self) -> None:

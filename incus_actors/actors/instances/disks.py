@@ -61,6 +61,8 @@ def _row(host: Host, project: str, device: Mapping[str, str]) -> VolumeRow:
         raise BadRequestError("Failed loading custom volume: Storage volume not found")
     if found[0].id in host.leaving_volumes:
         raise BadRequestError("Failed loading custom volume: It is being moved")
+    if found[0].id in host.replaced_volumes:
+        raise BadRequestError("Failed loading custom volume: It is being restored or refreshed")
     return found[0]
 
 

@@ -50,6 +50,7 @@ WORK_S: Final = 24 * 3600.0
 STOP_S: Final = 700.0
 NAME: Final = "name"  #: the detail of a renaming: the new name; of a restoration: the snapshot's
 STATEFUL: Final = "stateful"  #: of a restoration: the instance goes on with what it had in its memory
+SIZE: Final = "size"  #: of a restoration: what the root disk will have, which its project counts from now on
 RESTORE: Final = "instance.restore"
 #: Plans that have an instance to themselves while it is there, and what is said to others.
 EXCLUSIVE: Final = {

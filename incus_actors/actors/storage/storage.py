@@ -191,7 +191,7 @@ class StorageActor(Actor):
             case ReceiveVolume():
                 return self._alone(_within_size(self._take_in(message), message.volume), message.volume)
             case RefreshVolume(volume):
-                return self._alone(_within_size(refresh(self._driver(volume.pool), message), volume), volume)
+                return self._alone(_within_size(self._refresh(message), volume), volume)
             case UndoRefresh(volume):
                 return self._alone(undo_refresh(self._driver(volume.pool), message), volume)
         return None
@@ -272,12 +272,18 @@ class StorageActor(Actor):
             if message.moves:
                 self.context.run(_tidy(stack.pop_all()), name="storage: what has helped a volume here")
 
+    async def _refresh(self, message: RefreshVolume) -> None:
+        driver = self._driver(message.volume.pool)
+        await open_files.check_room(self._host, driver, message.volume)  # one that fails leaves a deleted volume
+        await refresh(driver, message)
+
     async def _restore(self, driver: StorageDriver, volume: VolumeSpec, snapshot: str) -> None:
         """Removing the old files of a directory takes longer than copying the new ones, and the instance would stand still for it."""
         now = await driver.counted(volume) if volume.kind == "custom" and not volume.is_disk else None
         if now is not None and 0 < now.total_bytes < own_size(volume):  # it has shrunk while this waited
             volume = replace(volume, config={**volume.config, "size": str(now.total_bytes)})
         await check_fits(driver, volume, snapshot)
+        await open_files.check_room(self._host, driver, volume)
         if not isinstance(driver, DirStorage):
             await driver.restore_snapshot(volume, snapshot)
             return

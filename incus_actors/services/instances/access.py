@@ -42,6 +42,8 @@ from incus_actors.state.transactions.plans import TOPIC as PLANS
 CONSOLE_LOG: Final = "console.log"
 OUTPUTS_TOGETHER: Final = 256  #: each may write this part of what is left before all files are looked at again
 OUTPUT_BYTES_MAX: Final = 1 << 30  #: of what commands of one instance have written, all together
+#: Plans that give an instance other files, and what is said of them
+_REPLACING: Final = {"instance.restore": "restore", "instance.rebuild": "rebuild", "instance.refresh": "copy"}
 _LOG_NAME = re.compile(r"(lxc|qemu)(\.early)?\.log|(fork|migration_|snapshot_)[A-Za-z0-9_.-]*\.log")
 _OUTPUT_NAME = re.compile(r"exec_[A-Za-z0-9-]+\.(stdout|stderr)")
 
@@ -84,26 +86,32 @@ class AccessService:
             async with self._instances.mounted(project, name) as record:
                 helper = await self._host.driver.files(self._host.spec(record), command, fields)
             try:
-                with contextlib.nullcontext() if command == "get" else self._while_it_stays(record, pool, helper):
+                with self._while_it_stays(record, pool, helper, writes=command != "get"):
                     yield helper
             finally:
                 await helper.close()
 
     @contextlib.contextmanager
-    def _while_it_stays(self, record: InstanceRecord, pool: str, helper: FileHelper) -> Iterator[None]:
+    def _while_it_stays(self, record: InstanceRecord, pool: str, helper: FileHelper, *, writes: bool) -> Iterator[None]:
         """End a helper that writes as soon as the stopped instance begins to move: what it wrote from then on would be left behind. Those
-        of a running one end with its stop. Raises BadRequestError, NotFoundError if it moves already, or has left `pool` or this member."""
+        of a running one end with its stop. End any when the instance is to get other files: who reads keeps the space of the old ones.
+
+        Raises BadRequestError, NotFoundError if that is under way already, or it has left `pool` or this member.
+        """
         host = self._host
 
-        def is_leaving() -> bool:
+        def ended_by() -> str:
             plan = plan_queries.about(host.database(), "instance", record.id)
-            return plan is not None and plan.kind == "instance.move" and host.status(record) is RunStatus.STOPPED
+            if plan is not None and plan.kind == "instance.move":
+                return "migrate" if writes and host.status(record) is RunStatus.STOPPED else ""
+            return "" if plan is None else _REPLACING.get(plan.kind, "")
 
         def applied(_index: int, topics: frozenset[str]) -> None:
-            if PLANS in topics and is_leaving():
+            if PLANS in topics and ended_by():
                 helper.kill()
 
-        check_free(host.volume_of(host.record(record.id)).pool.name != pool or is_leaving(), "migrate")
+        check_free(writes and host.volume_of(host.record(record.id)).pool.name != pool, "migrate")
+        check_free(bool(what := ended_by()), what)
         unsubscribe = host.consensus().subscribe_applied(applied)
         try:
             yield

@@ -308,6 +308,9 @@ class InstanceSnapshotService:
         check_usable(record.phase or found.phase)
         details = {snapshot_plans.NAME: found.name, **({snapshot_plans.STATEFUL: "true"} if stateful else {})}
         details |= await attached_snapshots.to_restore(self._host, record, found)
+        own = await snapshot_plans.restored_devices(self._host, record, found)
+        if size := rules.root_disk(expand_devices(record.layers, own))[1].get("size"):
+            details[snapshot_plans.SIZE] = size
         with self._plans.new(snapshot_plans.RESTORE, record.id, details) as plan:
 
             async def begin() -> None:

@@ -95,11 +95,7 @@ def _subject(record: InstanceRecord) -> Subject:
 def _instances(db: Reader, project: str) -> dict[str, Subject]:
     """Return the instances of a project; those that go back to a snapshot know what they become."""
     records = queries.all_of(db, projects=[project])
-    returning = {
-        plan.subject_id: plan.details.get(snapshot_plans.NAME)
-        for plan in plan_queries.plans(db)
-        if plan.kind == snapshot_plans.RESTORE
-    }
+    returning = {one.subject_id: one.details for one in plan_queries.plans(db) if one.kind == snapshot_plans.RESTORE}
     found = {record.name: _subject(record) for record in records}
     for name, size in size_queries.left(db, project).items():
         if name in found:
@@ -107,9 +103,10 @@ def _instances(db: Reader, project: str) -> dict[str, Subject]:
     for record in records:
         snapshots = snapshot_queries.snapshots(db, [record.id]) if record.id in returning else {}
         for row in snapshots.get(record.id, []):
-            if row.name == returning[record.id]:
+            if row.name == returning[record.id].get(snapshot_plans.NAME):
                 config, devices = expand_config(record.layers, row.config), expand_devices(record.layers, row.devices)
-                becomes = Subject(record.name, record.type, config, devices)
+                size = returning[record.id].get(snapshot_plans.SIZE, "0")
+                becomes = _with_disk(Subject(record.name, record.type, config, devices), size)
                 found[record.name] = replace(found[record.name], becomes=becomes)
     return {one.name: one for one in _with_held(db, project, found.values())}
 

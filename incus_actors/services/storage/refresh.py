@@ -164,11 +164,15 @@ class VolumeRefreshService:
     ) -> None:
         """Bring a volume of this member up to date; `snapshots` None: it keeps its own. Raises BadRequestError, MemberError,
         DriverError; then it is what it was, except for snapshots that the source has no more or has made anew."""
+        self._tools.check_idle(row)
+        self._tools.check_stays(row)
+        with self._tools.replacing(row, "refresh"):
+            await self._refresh(row, snapshots, bring)
+
+    async def _refresh(
+        self, row: VolumeRow, snapshots: Iterable[SnapshotRow | NewSnapshot] | None, bring: Bring
+    ) -> None:
         tools = self._tools
-        tools.check_idle(row)
-        tools.check_stays(row)
-        if tools.running_users(row):
-            raise MemberError("Cannot refresh custom volume used by running instances")
         gone, new = ([], []) if snapshots is None else differences(tools.snapshots(row), snapshots)
         rows = tools.new_snapshots(
             row, (NewSnapshot(one.name, one.description, one.created_at, one.expires_at, one.config) for one in new)

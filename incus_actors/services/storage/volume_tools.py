@@ -6,7 +6,9 @@ another member.
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Mapping
+from collections import Counter
+from collections.abc import Iterable, Iterator, Mapping
+from contextlib import contextmanager
 from datetime import UTC, datetime
 from typing import Any
 
@@ -184,16 +186,27 @@ class VolumeTools:
             raise MemberError(str(error)) from None
 
     def running_users(self, row: VolumeRow) -> list[str]:
-        """Return the names of running instances of this member that have a volume as a disk."""
+        """Return the names of instances of this member that run, or are starting, and have a volume as a disk."""
         found = []
         for use in queries.uses(self.host.database(), pool=row.pool).of(row):
             if use.kind == "instance" and use.node_id == self.host.member_id():
                 record = self.host.record(use.id)
-                if self.host.status(record) is not RunStatus.STOPPED:
+                if use.id in self.host.starting or self.host.status(record) is not RunStatus.STOPPED:
                     found.append(use.name)
         return found
 
     # --- acting ---------------------------------------------------------------------------------------------
+
+    @contextmanager
+    def replacing(self, row: VolumeRow, how: str) -> Iterator[None]:
+        """Give a volume other files in this block, while no instance has it: what that wrote would be lost. Raises MemberError."""
+        if self.running_users(row):
+            raise MemberError(f"Cannot {how} custom volume used by running instances")
+        self.host.replaced_volumes[row.id] += 1
+        try:
+            yield
+        finally:
+            self.host.replaced_volumes -= Counter([row.id])
 
     def spec(self, row: VolumeRow) -> VolumeSpec:
         """Return a volume for its driver. Raises NotFoundError when its pool isn't usable here."""

@@ -299,12 +299,10 @@ class VolumeService:
 
     async def _restore(self, row: VolumeRow, snapshot: str) -> None:
         tools = self._tools
-        if tools.running_users(row):
-            raise MemberError("Cannot restore custom volume used by running instances")
-        found = tools.snapshots(row)
-        if not any(one.name == snapshot and not one.phase for one in found):
-            raise MemberError("Snapshot not found")
-        await tools.ask(RestoreSnapshot(tools.spec(row), snapshot))
+        with tools.replacing(row, "restore"):
+            if not any(one.name == snapshot and not one.phase for one in tools.snapshots(row)):
+                raise MemberError("Snapshot not found")
+            await tools.ask(RestoreSnapshot(tools.spec(row), snapshot))
 
     async def rename(self, address: VolumeAddress, post: VolumePost, caller: Caller | None = None) -> None:
         """Give a volume another name within its pool; disks of instances follow. Raises ConflictError, MemberError."""
@@ -343,10 +341,10 @@ class VolumeService:
         if address.type not in ("custom", "image"):
             raise BadRequestError(f'Storage volumes of type "{address.type}" cannot be deleted with the storage API')
         row = tools.find(address, here=True)
-        if not moved:
+        if not moved:  # else its disks have followed it, and who has named it since must not make two of it
             tools.check_stays(row)
-        if row.type == "custom" and queries.uses(tools.host.database(), pool=row.pool).of(row):
-            raise BadRequestError(IN_USE)
+            if row.type == "custom" and queries.uses(tools.host.database(), pool=row.pool).of(row):
+                raise BadRequestError(IN_USE)
         await tools.ask(CheckPool(tools.spec(row).pool))
         if row.phase is Phase.DELETING:
             await tools.plans.finish("volume", row.id)

@@ -307,13 +307,13 @@ class BtrfsStorage(PathStorage):
 
     async def delete_counted(self, volume: VolumeSpec) -> None:
         """See FreesLater."""
-        root = self.pool_path(volume.pool)
-        number = await self._freeing.note(root, volume.project, self.volume_path(volume))
-        try:
+        async with self._freeing.noted(self.pool_path(volume.pool), volume.project, self.volume_path(volume)):
             await self.delete_volume(volume)
-        except BaseException:
-            self._freeing.forget(root, volume.project, number)
-            raise
+
+    async def restore_snapshot(self, volume: VolumeSpec, snapshot: str) -> None:
+        """See PathStorage; what it was until now is a deleted volume like any."""
+        async with self._freeing.noted(self.pool_path(volume.pool), volume.project, self.volume_path(volume)):
+            await super().restore_snapshot(volume, snapshot)
 
     async def is_freed(self, volume: VolumeSpec) -> bool:
         """See FreesLater."""

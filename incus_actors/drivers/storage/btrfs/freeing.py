@@ -9,7 +9,8 @@ from __future__ import annotations
 import asyncio
 import itertools
 from collections import defaultdict
-from collections.abc import Callable, Iterable
+from collections.abc import AsyncIterator, Callable, Iterable
+from contextlib import asynccontextmanager
 from pathlib import Path
 from typing import Final
 
@@ -35,18 +36,19 @@ class Freeing:
     def __init__(self) -> None:
         self._kept: defaultdict[tuple[Path, str], dict[int, _Deleted]] = defaultdict(dict)  #: by project, by subvolume
 
-    async def note(self, root: Path, project: str, path: Path) -> int:
-        """Follow a volume that is about to be deleted; return its number for `forget`, 0 if it isn't there. Raises DriverError."""
+    @asynccontextmanager
+    async def noted(self, root: Path, project: str, path: Path) -> AsyncIterator[None]:
+        """Follow a volume that is deleted in the block, unless that fails. Raises DriverError."""
         await self._look(root, project, hurry=False)
-        if not await on_pool(path.exists):
-            return 0
-        number, counted = (await in_thread(kernel.about, path)).id, await in_thread(kernel.counted, path)
-        self._kept[root, project][number] = _Deleted(path, max(counted.limit, counted.referenced) if counted else 0)
-        return number
-
-    def forget(self, root: Path, project: str, number: int) -> None:
-        """It was not deleted."""
-        self._kept[root, project].pop(number, None)
+        number = 0
+        if await on_pool(path.exists):
+            number, counted = (await in_thread(kernel.about, path)).id, await in_thread(kernel.counted, path)
+            self._kept[root, project][number] = _Deleted(path, max(counted.limit, counted.referenced) if counted else 0)
+        try:
+            yield
+        except BaseException:
+            self._kept[root, project].pop(number, None)
+            raise
 
     async def is_freed(self, root: Path, project: str, path: Path) -> bool:
         """Wait until nothing is kept of what was at `path`; return whether that came about. Raises DriverError."""

@@ -152,6 +152,17 @@ async def test_sizes_are_kept_and_usage_is_told(driver, pool):
     await driver.delete_volume(volume)
 
 
+async def test_what_a_volume_was_before_a_restore_counts_while_a_file_of_it_is_open(driver, pool, monkeypatch):
+    volume = custom(pool, "v", size="8MiB")
+    path = await driver.create_volume(volume)
+    await driver.create_snapshot(volume, "s")
+    with (path / "open").open("wb"), monkeypatch.context() as patched:
+        patched.setattr(freeing, "FREED_S", 0.1)
+        await driver.restore_snapshot(volume, "s")
+        assert not await driver.keeps_within(pool, "default", 1 << 20)
+    await driver.delete_volume(volume)
+
+
 async def test_a_machine_that_has_come_in_has_room_for_its_memory_and_can_grow(driver, pool):
     config = {"size": "1MiB", "size.state": "80MiB"}
     source, copy = (VolumeSpec(pool, name, kind="virtual-machine", config=config) for name in ("v1", "v2"))

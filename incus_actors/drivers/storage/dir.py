@@ -11,7 +11,8 @@ import contextlib
 import fcntl
 import os
 from array import array
-from collections.abc import Mapping
+from collections import Counter
+from collections.abc import AsyncIterator, Mapping
 from pathlib import Path
 
 from incus_actors.drivers import commands
@@ -22,7 +23,7 @@ from incus_actors.drivers.storage.generations import DIRECTORY, Generations
 from incus_actors.drivers.storage.path_storage import PathStorage
 from incus_actors.drivers.storage.path_trees import DIRECTORIES
 from incus_actors.drivers.storage.pool_paths import KINDS
-from incus_actors.drivers.storage.pool_threads import listed, on_pool
+from incus_actors.drivers.storage.pool_threads import listed, on_pool, to_the_end
 from incus_actors.drivers.storage.specs import PoolSpec, VolumeSpec
 from incus_actors.errors import BadRequestError
 
@@ -41,6 +42,11 @@ def _spread(directory: Path) -> None:
     os.close(descriptor)
 
 
+def _key_of(tree: Path) -> tuple[int, int]:
+    found = tree.lstat()
+    return found.st_dev, found.st_ino
+
+
 class DirStorage(PathStorage):
     """The StorageDriver "dir"."""
 
@@ -49,6 +55,8 @@ class DirStorage(PathStorage):
         self.info = DriverInfo("dir", "1")
         self._generations = DirGenerations(self)
         self.generations: Generations | None = self._generations
+        self._readers: Counter[tuple[int, int]] = Counter()  #: of trees, whatever their names are by now
+        self._doomed: dict[tuple[int, int], Path] = {}  #: those of them that go with their last reader
 
     def availability(self) -> Availability:
         """Return whether tar, cp and rm are here."""
@@ -141,5 +149,31 @@ class DirStorage(PathStorage):
         await commands.run("cp", *options, "--", str(source), str(target), timeout_s=24 * 3600, within=within)
 
     async def drop_tree(self, path: Path) -> None:
-        """Remove every file."""
-        await trees.remove_tree(path)
+        """Remove every file; of a tree that is being read, when that has ended: tar and rsync would take what is left for all."""
+        try:
+            key = await on_pool(_key_of, path) if self._readers else None
+        except FileNotFoundError:
+            return
+        if key in self._readers and path.parent.parent.name.endswith("-snapshots"):  # its directory goes, or is renamed
+            path, old = trees.unfinished(path.parent.parent, trees.DELETING), path
+            await trees.move(old, path)
+        if key is not None and key in self._readers:
+            self._doomed[key] = path
+        else:
+            await trees.remove_tree(path)
+
+    @contextlib.asynccontextmanager
+    async def readable(self, volume: VolumeSpec, snapshot: str) -> AsyncIterator[Path]:
+        """See PathStorage; its files outlast the block, also if it is deleted or restored meanwhile."""
+        async with super().readable(volume, snapshot) as path:
+            try:
+                key = await on_pool(_key_of, path)
+            except OSError as error:
+                raise DriverError(f"Volume {volume.label} is missing: {error.strerror}") from error
+            self._readers[key] += 1
+            try:
+                yield path
+            finally:
+                self._readers -= Counter([key])
+                if key not in self._readers and key in self._doomed:
+                    await to_the_end(trees.remove_tree(self._doomed.pop(key)))

@@ -324,3 +324,18 @@ async def test_a_volume_made_of_another_one_is_on_the_disk(storage: DirStorage, 
             await receiver.keep()
     extents = await commands.run("filefrag", "-v", str(path / "rootfs/file"))
     assert "delalloc" not in extents
+
+
+@pytest.mark.parametrize("what", ["restore", "delete", "delete snapshot"])
+async def test_what_is_being_read_stays_whole_until_that_ends(storage: DirStorage, what: str) -> None:
+    """An export ended well, with the files that it had read until then."""
+    volume = VolumeSpec(POOL, "v", kind="custom")
+    (await storage.create_volume(volume) / "f").touch()
+    await storage.create_snapshot(volume, "s")
+    async with storage.readable(volume, "s" if what == "delete snapshot" else "") as path:
+        reading = os.open(path, os.O_RDONLY)
+        await (storage.restore_snapshot(volume, "s") if what == "restore" else storage.delete_volume(volume))
+        left = os.listdir(reading)
+        os.close(reading)
+    await storage.delete_volume(volume)
+    assert (left, list(storage.pool_path(POOL).glob("*/*"))) == (["f"], [])

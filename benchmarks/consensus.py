@@ -28,6 +28,7 @@ from incus_actors.consensus.core.members.configuration import decode_configurati
 from incus_actors.consensus.core.types import Configuration, Member, Role
 from incus_actors.consensus.runtime import ConsensusRuntime
 from incus_actors.consensus.storage.bootstrap import create_joiner, create_standalone
+from incus_actors.daemon.garbage import IdleCollector
 from incus_actors.errors import UnavailableError
 from incus_actors.model.transaction import Statement, Transaction
 from incus_actors.transport.address import PeerAddress, format_address
@@ -172,6 +173,7 @@ class Commands:
 async def member(directory: Path, port: int) -> None:
     """A member that does what it reads from its standard input, one JSON command a line."""
     commands = Commands(directory, port)
+    IdleCollector().start()  # as in a daemon
     loop = asyncio.get_running_loop()
     while line := await loop.run_in_executor(None, sys.stdin.readline):
         command = json.loads(line)

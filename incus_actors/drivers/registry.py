@@ -6,6 +6,7 @@ silence: every driver that is left out has its reason.
 
 from __future__ import annotations
 
+from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
 from msgspec import Struct, field
@@ -48,7 +49,10 @@ def choose_drivers(directory: Path, *, instance_driver: str = "", helper: Networ
     """
     lxc = LxcDriver(directory, helper)
     containers: InstanceDriver = lxc
-    reasons = {"lxc": lxc.availability()}
+    pools = _storage_drivers(directory)
+    with ThreadPoolExecutor(thread_name_prefix="probe") as probes:  # each waits for a program
+        asked = {name: probes.submit(driver.availability) for name, driver in pools.items()}
+        reasons = {"lxc": lxc.availability()}
     if instance_driver == "process" or not reasons["lxc"].available:
         containers = ProcessDriver(directory)
         reasons["process"] = containers.availability()
@@ -56,12 +60,8 @@ def choose_drivers(directory: Path, *, instance_driver: str = "", helper: Networ
         raise MemberError(f"There is no instance driver {instance_driver}")
     if instance_driver and not reasons[instance_driver].available:
         raise MemberError(f"The instance driver {instance_driver} does not work: {reasons[instance_driver].reason}")
-    storage: dict[str, StorageDriver] = {}
     reasons |= {name: Availability(False, f"Required tool '{name}' is missing") for name in ("zfs", "lvm")}
-    for name, driver in _storage_drivers(directory).items():
-        reasons[name] = driver.availability()
-        if reasons[name].available:
-            storage[name] = driver
+    reasons |= {name: answer.result() for name, answer in asked.items()}
     machines = QemuDriver(directory, helper)
     return Drivers(
         instances=InstanceDrivers(
@@ -69,7 +69,7 @@ def choose_drivers(directory: Path, *, instance_driver: str = "", helper: Networ
             {"virtual-machine": machines.host.refusal},
         ),
         machines=machines,
-        storage=storage,
+        storage={name: driver for name, driver in pools.items() if reasons[name].available},
         images=ImageFileStore(directory / "images"),
         reasons=reasons,
         lease_groups=lxc.leases if containers is lxc else None,

@@ -13,6 +13,8 @@ from collections.abc import AsyncIterator, Collection, Iterator, Mapping
 from contextlib import AsyncExitStack
 from typing import Final
 
+from msgspec.structs import replace
+
 from incus_actors.actors.copies.losers import Losers
 from incus_actors.actors.copies.messages import Follow, Have
 from incus_actors.actors.host import Host, pool_spec
@@ -370,13 +372,19 @@ class CopyHolder:
         return record is not None and key_of(record.id, record.created_at) == key
 
     async def _see_to(self, generations: Generations, key: str, volume: VolumeSpec) -> None:
-        """An instance was deleted, or got another name, while this member was away: its old volume here is nobody's now. Only one is touched of
+        """An instance was deleted, or got another name, project or pool, while this member was away: its old volume here is nobody's now. Only one is touched of
         which the generations say that it is this instance's, and nobody has made another one of."""
         host, instance_id = self._host, instance_of(key)
         record = self._record(instance_id) if self._is_of(key, instance_id) else None
         named = queries.location_of(host.database(), volume.project, volume.name)
         used = named is not None and named.node_id == host.member_id()
-        used = used or (record is not None and record.name == volume.name)  # that is seen to with its copies
+        if record is not None:
+            now = host.volume_of(record)
+            volume = replace(now, pool=volume.pool, name=volume.name, project=volume.project)  # of its kind and size
+            used = used or (now.disk_name, now.pool.name) == (
+                volume.disk_name,
+                volume.pool.name,
+            )  # seen to with its copies
         there = await on_pool(host.storage[volume.pool.driver].has_volume, volume)
         if there and not used and set(await generations.whose(volume)) == {key}:
             await self._end(instance_id, volume)

@@ -18,7 +18,7 @@ from incus_actors import lazy
 from incus_actors.actors.host import STORAGE_PATH, Host, pool_spec, volume_config
 from incus_actors.actors.instances import disks, live
 from incus_actors.actors.instances.copies import without_volumes
-from incus_actors.actors.instances.kept_backups import TakeBackups, take_in
+from incus_actors.actors.instances.kept_backups import TakeBackups, take_in, take_in_late
 from incus_actors.actors.instances.live import Live, OpenSocket
 from incus_actors.actors.plans.plans import Plans
 from incus_actors.actors.runtime.actor import Actor, Later
@@ -139,7 +139,9 @@ class ArrivalsActor(Actor):
                     self._host.departures[departure].taken(item)
                 return None
             case TakeBackups():
-                return Later(self._take_backups(message.member_id, message.departure, message.volume_id))
+                return Later(
+                    self._take_backups(message.member_id, message.departure, message.volume_id, late=message.late)
+                )
             case Landed():
                 return Later(self._landed(message))
             case _:
@@ -200,12 +202,15 @@ class ArrivalsActor(Actor):
             ready.set_result([volume_id, row.id, row.claim])
             await self._given_up(message.claim)
 
-    async def _take_backups(self, member_id: int, departure: str, volume_id: int, claim: str = "") -> None:
+    async def _take_backups(
+        self, member_id: int, departure: str, volume_id: int, claim: str = "", *, late: bool = False
+    ) -> None:
         """Take them in for as long as the move with this `claim` goes on. Raises ApiError, also for a full disk: anything else would end all
         other arrivals."""
         try:
             async with self._fetch(member_id, departure, ()) as chunks:
-                await take_in(self._host, volume_id, self._while_wanted(chunks, claim) if claim else chunks)
+                take = take_in_late if late else take_in
+                await take(self._host, volume_id, self._while_wanted(chunks, claim) if claim else chunks)
         except OSError as error:
             raise MemberError(f"Failed to take backups in: {error.strerror or error}") from error
 

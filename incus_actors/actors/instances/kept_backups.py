@@ -26,11 +26,15 @@ from incus_actors.state.queries import volumes as queries
 
 @remote_message("instances.take_backups")
 class TakeBackups(msgspec.Struct, frozen=True, array_like=True):
-    """Fetch the `departure` of an instance's backups: its volume is about to be the asked member's. Answer: None, when all are there."""
+    """Fetch the `departure` of an instance's backups: its volume is about to be the asked member's. Answer: None, when all are there.
+
+    `late`: the volume was taken over without them; what was made there since stays.
+    """
 
     member_id: int
     departure: str
     volume_id: int
+    late: bool = False
 
 
 class LeavingBackups(msgspec.Struct, frozen=True):
@@ -95,6 +99,21 @@ async def take_in(host: Host, volume_id: int, chunks: AsyncIterator[bytes]) -> N
     except BaseException:
         await backup_files.forget_all(host.directory, volume_id)
         raise
+
+
+async def take_in_late(host: Host, volume_id: int, chunks: AsyncIterator[bytes]) -> None:
+    """Take those of the backups that arrive which a volume still has rows of, and no files. Raises DriverError, OSError."""
+    come, directory = (backup_files.kept_at(host.directory, number) for number in (-volume_id, volume_id))
+    await take_in(host, -volume_id, chunks)  # of no volume: what a crash leaves of it goes at the next start
+    try:
+        for row in queries.backups(host.database(), volume_id):
+            if (come / row.name).is_file() and not (directory / row.name).exists():
+                directory.mkdir(mode=0o700, exist_ok=True)
+                (come / row.name).rename(directory / row.name)
+        if directory.is_dir():
+            await asyncio.to_thread(_sync, directory)
+    finally:
+        await backup_files.forget_all(host.directory, -volume_id)
 
 
 def _sync(directory: Path) -> None:

@@ -27,6 +27,7 @@ from incus_actors.actors.instances.recovery import Beginnings
 from incus_actors.actors.instances.snapshot_plans import ask_instance, resume_instance
 from incus_actors.actors.plans.kinds import Kind, Step, Work
 from incus_actors.actors.runtime.system import ActorSystem
+from incus_actors.domain.generations import key_of
 from incus_actors.domain.instance_config import is_true
 from incus_actors.domain.instances import root_disk
 from incus_actors.domain.leases.leases import SHARED
@@ -141,17 +142,28 @@ class MovePlans:
             raise NotFoundError("Project not found")
         if to == host.member_id():
             await asyncio.to_thread(backup_files.share, host.directory, old_volume_id, int(volume_id))
+        there = Destination(to, project_id, name, int(volume_id), (int(plan_id), str(claim)))
+        return await self._switch(record, volume, old_volume_id, there, work)
+
+    async def _switch(
+        self, record: InstanceRecord, volume: VolumeSpec, old_volume_id: int, to: Destination, work: Work
+    ) -> Transaction:
+        """Return the change of all rows, when the new place has everything."""
+        host, options = self._host, work.given
+        assert isinstance(options, MoveOptions)
         change = self._change(host.record(record.id), options, volume.pool.name, work.details[POOL])
         switch = transactions.switch(
             record.id,
             record.node_id,
             old_volume_id,
-            Destination(to, project_id, name, int(volume_id), (int(plan_id), str(claim))),
+            to,
             change,
             host.now(),
             without_snapshots=options.instance_only,
             leased=leases.there(host.database()),
         )
+        if (to.project_id, to.name, work.details[POOL]) != (record.project_id, record.name, volume.pool.name):
+            switch = joined(leave_behind(host, record), switch)
         return switch if change is None else joined(switch, await options.besides(change))
 
     async def _bring(self, record: InstanceRecord, to: int, wish: Arrive, options: MoveOptions) -> Any:
@@ -307,3 +319,12 @@ def change_of(host: Host, record: InstanceRecord, devices: dict[str, dict[str, s
         devices=devices,
         profile_ids=[ids[name] for name in record.profiles],
     )
+
+
+def leave_behind(host: Host, record: InstanceRecord) -> Transaction:
+    """Return what tells servers that are away that this name, in this project and pool, is no more: one of them may have had the instance before."""
+    standing = leases.standing(host.database(), record.id)
+    if standing is None or not standing.epoch:
+        return NOTHING
+    key = key_of(record.id, record.created_at)
+    return lease_transactions.leave_behind(record.id, key, record.project, record.name)

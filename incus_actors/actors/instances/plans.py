@@ -15,26 +15,23 @@ from msgspec.structs import replace
 from incus_actors.actors.host import STORAGE_PATH, Host
 from incus_actors.actors.instances.copies import SharedPools
 from incus_actors.actors.instances.messages import Settle
-from incus_actors.actors.instances.moves import MovePlans
+from incus_actors.actors.instances.moves import MovePlans, leave_behind
 from incus_actors.actors.instances.recovery import Beginnings
 from incus_actors.actors.instances.snapshot_plans import NAME, SnapshotPlans, ask_instance
 from incus_actors.actors.plans.kinds import Kind, Step, Work
 from incus_actors.actors.runtime.ref import ActorRef
 from incus_actors.actors.runtime.system import ActorSystem
 from incus_actors.actors.storage.messages import CheckPool, CreateVolume, DeleteVolume, RenameVolume
-from incus_actors.domain.generations import key_of
 from incus_actors.drivers.base import DriverError, Progress, RunStatus
 from incus_actors.drivers.images.base import ImageFiles
 from incus_actors.drivers.storage import backup_files
 from incus_actors.drivers.storage.pool_threads import on_pool
 from incus_actors.drivers.storage.specs import VolumeSpec
 from incus_actors.errors import BadRequestError, NotFoundError
-from incus_actors.model.transaction import NOTHING, Transaction, joined
-from incus_actors.state.queries import leases
+from incus_actors.model.transaction import Transaction, joined
 from incus_actors.state.queries import volumes as volume_queries
 from incus_actors.state.queries.instances import InstanceRecord
 from incus_actors.state.transactions import instances as transactions
-from incus_actors.state.transactions import leases as lease_transactions
 
 _log = logging.getLogger(__name__)
 
@@ -165,7 +162,7 @@ class InstancePlans:
         record = self._host.record(work.subject_id)
         await self._give_name(record, replace(record, name=work.details[NAME]))
         renamed = transactions.rename(record.id, record.node_id, record.name, work.details[NAME], record.project_id)
-        return joined(self._leave_behind(record), renamed)
+        return joined(leave_behind(self._host, record), renamed)
 
     async def _rename_back(self, work: Work) -> None:
         """Nothing has moved as long as the old name has its files: what has the new one then is somebody else's."""
@@ -186,15 +183,7 @@ class InstancePlans:
     async def _forget(self, work: Work) -> Transaction:
         record = self._host.record(work.subject_id)
         deleted = transactions.delete(record.id, record.node_id, record.name, record.project_id)
-        return joined(self._leave_behind(record), replace(deleted, frees=True))
-
-    def _leave_behind(self, record: InstanceRecord) -> Transaction:
-        """Return what tells servers that are away that this name is no more: one of them may have had the instance before."""
-        standing = leases.standing(self._host.database(), record.id)
-        if standing is None or not standing.epoch:
-            return NOTHING
-        key = key_of(record.id, record.created_at)
-        return lease_transactions.leave_behind(record.id, key, record.project, record.name)
+        return joined(leave_behind(self._host, record), replace(deleted, frees=True))
 
 
 async def check_pool(host: Host, storage: ActorRef, record: InstanceRecord) -> None:

@@ -44,6 +44,7 @@ from incus_actors.model.transaction import Transaction, joined
 from incus_actors.model.volumes import BackupsPost
 from incus_actors.services.progress import Report, counter
 from incus_actors.services.projects.guard import config_of
+from incus_actors.state.queries import leases
 from incus_actors.state.queries import volumes as queries
 from incus_actors.state.queries.volumes import BackupRow, VolumeRow
 from incus_actors.state.transactions import volumes as transactions
@@ -240,11 +241,15 @@ class BackupStore:
         await self._host.commit(transactions.delete_backup(volume_id, name))
         await backup_files.remove_archive(path)  # it may have been finished just before its row went
 
-    async def reconcile(self) -> None:
-        """Files and rows that lost each other, and unfinished files, go: after a start. Raises ApiError, OSError."""
-        rows = queries.volumes(self._host.database(), node_id=self._host.member_id())
-        wanted = {str(row.id): {backup.name for backup in self.rows(row)} for row in rows if row.type != "image"}
-        for row in rows:
+    async def reconcile(self) -> list[int]:
+        """Files and rows that lost each other, and unfinished files, go: after a start. Return the volumes that others have taken over, and whose
+        backups may be nowhere but here. Raises ApiError, OSError."""
+        database = self._host.database()
+        rows = queries.volumes(database, node_id=self._host.member_id())
+        kept = {int(path.name) for path in self._base.glob("*") if path.name.isdecimal()} - {row.id for row in rows}
+        others = [row for number in sorted(kept) if (row := queries.by_id(database, number)) is not None]
+        wanted = {str(row.id): {one.name for one in self.rows(row)} for row in (*rows, *others) if row.type != "image"}
+        for row in () if leases.lost(database) - {self._host.member_id()} else rows:  # who is lost may have the files
             for name in wanted.get(str(row.id), ()):
                 if not self._path(row, name).is_file():
                     await self.drop(row.id, name)
@@ -254,6 +259,7 @@ class BackupStore:
                     path.unlink()
             if directory.is_dir() and not wanted.get(directory.name):
                 directory.rmdir()
+        return [row.id for row in others if wanted.get(str(row.id))]
 
     # --- what comes in --------------------------------------------------------------------------------------
 

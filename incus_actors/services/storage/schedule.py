@@ -8,8 +8,9 @@ from __future__ import annotations
 
 import asyncio
 import logging
-from collections.abc import Awaitable, Callable, Iterable, Sequence
+from collections.abc import Awaitable, Callable, Coroutine, Iterable, Sequence
 from datetime import UTC, datetime
+from typing import Any
 
 from msgspec import Struct
 
@@ -25,6 +26,7 @@ from incus_actors.state.queries.volumes import SnapshotRow, VolumeRow
 from incus_actors.tasks import spawn
 
 with lazy.imports():
+    from incus_actors.services.storage.late_backups import hand_over
     from incus_actors.services.storage.snapshots import VolumeSnapshotService
 
 _log = logging.getLogger(__name__)
@@ -84,7 +86,8 @@ class VolumeSchedule:
             except UnavailableError:
                 await asyncio.sleep(AGAIN_S)  # what rows say is certain only then
         try:
-            await self._backups.reconcile()
+            if taken_over := await self._backups.reconcile():
+                self._beside(hand_over(self._tools.host, self._tools.system, taken_over), "backups follow a takeover")
         except (ApiError, OSError) as error:
             _log.warning("backups of volumes are not looked through: %s", error)
         self._begin(starting=True)
@@ -94,7 +97,10 @@ class VolumeSchedule:
             self._begin()
 
     def _begin(self, *, starting: bool = False) -> None:
-        tick = spawn(self.tick(starting=starting), name="volume schedule: one minute")
+        self._beside(self.tick(starting=starting), "one minute")
+
+    def _beside(self, work: Coroutine[Any, Any, None], name: str) -> None:
+        tick = spawn(work, name=f"volume schedule: {name}")
         self._ticks.add(tick)
         tick.add_done_callback(self._ticks.discard)
 

@@ -76,6 +76,7 @@ async def test_what_can_not_be_tidied_up_keeps_nobody_elses(monkeypatch: Any) ->
         ("7-ab", None, None, "removed"),
         ("7-ab", None, 1, "removed"),  # another instance has the name, elsewhere
         ("7-ab", "c2", None, "aside"),  # it has another name
+        ("7-ab", "c1 in other", 1, "aside"),  # or another pool
         ("7-ab", "c1", 1, ""),  # it has this one again: that is seen to with its copies
         ("7-ab", None, 2, ""),  # somebody has made use of the files
         ("8-cd", None, None, ""),  # it was never this instance's
@@ -96,6 +97,7 @@ async def test_what_was_deleted_meanwhile_goes_if_it_is_that(
         storage={"btrfs": SimpleNamespace(has_volume=lambda _volume: True)},
         leases=SimpleNamespace(holds=lambda _id: False),
         spec_of_gone=lambda *_which: None,
+        volume_of=lambda its: VolumeSpec(PoolSpec(its.name.partition(" in ")[2] or "local"), its.name[:2]),
         driver=SimpleNamespace(status=lambda _spec: RunStatus.STOPPED),
         forget_moved=lambda *_which: do("forgotten"),
         commit=lambda _transaction: do("said"),

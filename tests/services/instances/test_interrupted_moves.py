@@ -12,6 +12,9 @@ from incus_actors.actors.instances.arrivals import ArrivalsActor
 from incus_actors.drivers.base import DriverError, RunStatus
 from incus_actors.drivers.storage import backup_files
 from incus_actors.errors import ApiError, OutcomeUnknownError
+from incus_actors.model.instances import InstancePost
+from incus_actors.model.volumes import BackupsPost
+from incus_actors.state.queries import leases
 from incus_actors.tasks import spawn
 
 from .moves_kit import ONE, kept_files, location, settled
@@ -210,3 +213,37 @@ async def test_a_lost_answer_to_the_change_of_places_is_no_failure(pair, monkeyp
     assert (location(first), second.driver.running) == (2, {"c1": RunStatus.RUNNING})
     await settled(first, second)
     assert "delete c1" in first.driver.calls  # its directories, by the plan that removes the volume
+
+
+async def test_a_server_that_is_away_hears_of_a_move_to_another_name(pair):
+    """It had the instance before a takeover, and kept its old volume for ever."""
+    first, _ = pair
+    await first.create("c1")
+    await first.execute("INSERT INTO ha_instances (instance_id, epoch) VALUES (1, 1)")
+    await first.execute("INSERT OR REPLACE INTO ha_members (node_id, token, longest_ms, lost) VALUES (2, '', 1, 1)")
+    await first.add_pool("other")
+    moves = first.instances.moves
+    await moves.move(
+        await moves.check("default", "c1", InstancePost(name="c2", pool="other", migration=True), ""), ignore
+    )
+    assert list(leases.left_behind(first.database, first.host.pool("local").id, 2).values()) == [("default", "c1")]
+
+
+async def test_backups_follow_an_instance_that_was_taken_over_when_their_server_is_back(pair):
+    """It removed them, and they stayed in the list."""
+    first, second = pair
+    await first.create("c1")
+    await first.instances.backups.create("default", "c1", BackupsPost(name="old", compression_algorithm="none"))
+    archive = first.instances.backups.file("default", "c1", "old").read_bytes()
+    first.volume("c1").rename(second.volume("c1"))
+    await second.execute("UPDATE storage_volumes SET node_id = 2")
+    await second.execute("UPDATE instances SET node_id = 2")
+    await second.execute("INSERT OR REPLACE INTO ha_members (node_id, token, longest_ms, lost) VALUES (1, '', 1, 1)")
+    await second.instances.backups.create("default", "c1", BackupsPost(name="new", compression_algorithm="none"))
+    await second.volumes.backups.store.reconcile()
+    await first.host.certain()
+    first.volumes.schedule.start()
+    await until(lambda: not kept_files(first))
+    first.volumes.schedule.stop()
+    assert second.instances.backups.file("default", "c1", "old").read_bytes() == archive
+    assert sorted(kept_files(second)) == ["new", "old"]

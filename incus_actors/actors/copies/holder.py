@@ -377,14 +377,9 @@ class CopyHolder:
         host, instance_id = self._host, instance_of(key)
         record = self._record(instance_id) if self._is_of(key, instance_id) else None
         named = queries.location_of(host.database(), volume.project, volume.name)
-        used = named is not None and named.node_id == host.member_id()
-        if record is not None:
-            now = host.volume_of(record)
-            volume = replace(now, pool=volume.pool, name=volume.name, project=volume.project)  # of its kind and size
-            used = used or (now.disk_name, now.pool.name) == (
-                volume.disk_name,
-                volume.pool.name,
-            )  # seen to with its copies
+        now = None if record is None else host.volume_of(record)  # if it is this one, it is seen to with its copies
+        volume = volume if now is None else replace(now, pool=volume.pool, name=volume.name, project=volume.project)
+        used = volume == now or (named is not None and named.node_id == host.member_id())
         there = await on_pool(host.storage[volume.pool.driver].has_volume, volume)
         if there and not used and set(await generations.whose(volume)) == {key}:
             await self._end(instance_id, volume)

@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import logging
 import os
 import re
 from collections.abc import AsyncIterator, Iterator, Sequence
@@ -27,7 +28,7 @@ from incus_actors.drivers.child import Field
 from incus_actors.drivers.disk_room import check_room
 from incus_actors.drivers.file_access import Command, FileHelper, FileInfo, NewFile, new_fields, path_fields
 from incus_actors.drivers.qemu.display import Display
-from incus_actors.errors import BadRequestError, MemberError, NotFoundError
+from incus_actors.errors import ApiError, BadRequestError, MemberError, NotFoundError
 from incus_actors.model.caller import Caller
 from incus_actors.model.instances import InstanceConsolePost
 from incus_actors.services.instances.helpers import InstanceHelpers
@@ -38,7 +39,11 @@ from incus_actors.state.queries import instances as queries
 from incus_actors.state.queries import plans as plan_queries
 from incus_actors.state.queries.instances import InstanceRecord
 from incus_actors.state.transactions.plans import TOPIC as PLANS
+from incus_actors.tasks import spawn
 
+_log = logging.getLogger(__name__)
+
+CONTACT_EVERY_S: Final = 0.5
 CONSOLE_LOG: Final = "console.log"
 OUTPUTS_TOGETHER: Final = 256  #: each may write this part of what is left before all files are looked at again
 OUTPUT_BYTES_MAX: Final = 1 << 30  #: of what commands of one instance have written, all together
@@ -110,13 +115,27 @@ class AccessService:
             if PLANS in topics and ended_by():
                 helper.kill()
 
+        async def watch() -> None:
+            """No guard freezes a helper, and a server that is cut off applies nothing."""
+            while True:
+                await asyncio.sleep(CONTACT_EVERY_S)
+                try:
+                    await self._instances.check_ours(record.id)
+                except ApiError as error:
+                    _log.info("a session at the files of %s is ended: %s", record.name, error)
+                    helper.kill()
+                    return
+
         check_free(writes and host.volume_of(host.record(record.id)).pool.name != pool, "migrate")
         check_free(bool(what := ended_by()), what)
         unsubscribe = host.consensus().subscribe_applied(applied)
+        watching = spawn(watch(), name="is an instance still ours") if writes else None
         try:
             yield
         finally:
             unsubscribe()
+            if watching is not None:
+                watching.cancel()
 
     @asynccontextmanager
     async def read_file(

@@ -56,6 +56,7 @@ from incus_actors.services.instances.snapshots import shown as shown_snapshot
 from incus_actors.services.projects import guard as project_guard
 from incus_actors.state.queries import instance_snapshots as snapshot_queries
 from incus_actors.state.queries import instances as queries
+from incus_actors.state.queries import leases
 from incus_actors.state.queries import volumes as volume_queries
 from incus_actors.state.queries.instance_snapshots import InstanceSnapshotRow
 from incus_actors.state.queries.instances import InstanceLocation, InstanceRecord
@@ -71,6 +72,7 @@ with lazy.imports():
 
 _log = logging.getLogger(__name__)
 
+CONTACT_S = 2.0  #: an election takes less
 ACTIVATE_S = 60.0
 STATES_S = 1.0  #: a member that takes longer to tell its states is shown as unreachable
 OWN_STATES_S = 7.0  #: the same for this member: it is there, however busy
@@ -195,6 +197,14 @@ class InstanceService:
             if (now.id, self._host.volume_of(now).pool.name) != (record.id, volume.pool.name):
                 raise NotFoundError("Instance not found") from None
             raise
+
+    async def check_ours(self, instance_id: int) -> None:
+        """Raise ApiError if others may be running an instance by now: what is written here then is lost."""
+        standing = leases.standing(self._host.database(), instance_id)
+        if standing is not None and standing.current:
+            await self._host.consensus().read_barrier(timeout_s=CONTACT_S)
+        if standing is not None and standing.owner != self._host.member_id():
+            raise NotFoundError("Instance not found")
 
     def location(self, project: str, name: str) -> InstanceLocation:
         """Return where an instance is. Raises NotFoundError "Instance not found"."""

@@ -73,6 +73,7 @@ class MetadataService:
         instance_id = self._instances.record(*instance).id
         check_no_plan(self._host, instance_id)
         await self._at(instance, work)
+        await self._instances.check_ours(instance_id)  # the body may have taken long
         check_no_plan(self._host, instance_id)
 
     def _tell(self, action: str, instance: tuple[str, str], caller: Caller | None, **context: Any) -> None:

@@ -97,7 +97,7 @@ async def test_what_was_deleted_meanwhile_goes_if_it_is_that(
         storage={"btrfs": SimpleNamespace(has_volume=lambda _volume: True)},
         leases=SimpleNamespace(holds=lambda _id: False),
         spec_of_gone=lambda *_which: None,
-        volume_of=lambda its: VolumeSpec(PoolSpec(its.name.partition(" in ")[2] or "local"), its.name[:2]),
+        volume_of=lambda its: VolumeSpec(PoolSpec(its.name.partition(" in ")[2] or "local", "btrfs"), its.name[:2]),
         driver=SimpleNamespace(status=lambda _spec: RunStatus.STOPPED),
         forget_moved=lambda *_which: do("forgotten"),
         commit=lambda _transaction: do("said"),

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import os
+from unittest import mock
 
 import pytest
 from instance_kit import ignore, served, until
@@ -11,7 +12,7 @@ from instance_kit import ignore, served, until
 from incus_actors.actors.instances.arrivals import ArrivalsActor
 from incus_actors.drivers.base import DriverError, RunStatus
 from incus_actors.drivers.storage import backup_files
-from incus_actors.errors import ApiError, OutcomeUnknownError
+from incus_actors.errors import ApiError, OutcomeUnknownError, UnavailableError
 from incus_actors.model.instances import InstancePost
 from incus_actors.model.volumes import BackupsPost
 from incus_actors.state.queries import leases
@@ -247,3 +248,18 @@ async def test_backups_follow_an_instance_that_was_taken_over_when_their_server_
     first.volumes.schedule.stop()
     assert second.instances.backups.file("default", "c1", "old").read_bytes() == archive
     assert sorted(kept_files(second)) == ["new", "old"]
+
+
+async def test_a_server_that_is_cut_off_writes_no_more_into_what_others_take_over(pair, monkeypatch):
+    """Its instance was frozen, but a session at the files went on, and so did an upload."""
+    first, _ = pair
+    monkeypatch.setattr("incus_actors.services.instances.access.CONTACT_EVERY_S", 0.01, raising=False)
+    await first.create("c1")
+    await first.execute("INSERT INTO ha_copies (instance_id, node_id, state, since) VALUES (1, 2, 'current', '')")
+    async with first.instances.access.files("default", "c1", "sftp") as session:
+        await session.ask()
+        with monkeypatch.context() as cut:
+            cut.setattr(first.server.consensus, "read_barrier", mock.AsyncMock(side_effect=UnavailableError("Cut")))
+            assert await asyncio.wait_for(session.reader.read(), 5) == b""
+            with pytest.raises(UnavailableError):
+                await first.instances.metadata.put_template(("default", "c1"), "late", b"")

@@ -201,7 +201,9 @@ class Cluster:
         whoever waits is cancelled, so is what was begun, where it can be. A file comes as bytes, or goes `into` one of this machine,
         however large it is. Raises RefusedError, OperationFailedError, DisconnectedError, OSError.
         """
-        asked = {**({} if "all-projects" in (query or {}) else {"project": project or self.project}), **(query or {})}
+        # Most warnings are of no project, and would be left out
+        everywhere = "all-projects" in (query or {}) or (name == "warnings.list" and project is None)
+        asked = {**({} if everywhere else {"project": project or self.project}), **(query or {})}
         data, given = body_of(body, headers or {})
         once = b"" if name.rpartition(".")[2] in _READS else self.link.new_change_id()
 

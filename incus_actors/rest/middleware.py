@@ -327,7 +327,7 @@ async def _ask_hooks(request: web.Request, gateway: Gateway, requestor: Caller) 
     asked = requestor.protocol in ("unix", "tls") and not (
         requestor.forwarded or requestor.detoured or UNASKED in request
     )
-    if gateway.hooks is not None and asked and request.method != hdrs.METH_GET and request.path.startswith("/1.0/"):
+    if gateway.hooks is not None and asked and request.method != hdrs.METH_GET and request.path.startswith("/1.0"):
         await gateway.hooks.check(f"{request.method} {request.path}", project_of(request), requestor)
 
 

@@ -8,6 +8,7 @@ import stat
 import struct
 import time
 from pathlib import Path
+from types import SimpleNamespace
 
 import pytest
 import zmq
@@ -18,6 +19,7 @@ from incus_actors.client import DisconnectedError, OperationFailedError, Refused
 from incus_actors.client.wire import VERSION, Answer, Call, Data, Goodbye, Hello, Welcome, encode, from_member
 from incus_actors.errors import UnavailableError
 from incus_actors.gateway.journal import Journal, News
+from incus_actors.rest.routes.server import warning_routes
 
 pytestmark = pytest.mark.skipif(os.geteuid() != 0, reason="unpacks images with owners: run as root")
 
@@ -164,6 +166,19 @@ async def test_refusals_are_those_of_rest(member, c):
         await web.stop()
     with pytest.raises(RefusedError):
         await c.call("instances.get", name="../../c1")
+
+
+async def test_warnings_of_no_project_are_listed(tmp_path):
+    async with (
+        machines(tmp_path) as (machine,),
+        scripted(machine, warning_routes) as member,
+        connect(member.address) as c,
+    ):
+        asked: list[str | None] = []
+        member.api.gateway.services.warnings = SimpleNamespace(list=lambda project: asked.append(project) or [])
+        await c.call("warnings.list")
+        await c.call("warnings.list", project="web")
+        assert asked == [None, "web"]
 
 
 async def test_only_who_may_open_the_unix_socket_gets_in(member, tmp_path):

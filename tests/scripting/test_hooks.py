@@ -16,6 +16,7 @@ from incus_actors.client.wire import HOOK, SESSION_WINDOW, VERSION, Call, Hello,
 from incus_actors.gateway.hooks import Hook, Hooks
 from incus_actors.model.caller import Caller
 from incus_actors.rest.calls import Answer
+from incus_actors.rest.routes.server import server_routes
 from incus_actors.scripting import port
 from incus_actors.scripting.house import House
 from incus_actors.scripting.session import Session
@@ -25,15 +26,15 @@ pytestmark = pytest.mark.skipif(os.geteuid() != 0, reason="unpacks images with o
 
 
 async def test_may_this_happen(tmp_path):
-    async with machines(tmp_path) as (machine,), scripted(machine) as member:
+    async with machines(tmp_path) as (machine,), scripted(machine, server_routes) as member:
         await machine.add_image()
         async with connect(member.address) as c, connect(member.address) as other:
             asked = []
 
             async def answer(question):
                 asked.append(question["action"])
-                if question["action"].startswith("DELETE"):
-                    return "Ask Joe before you delete anything"
+                if question["action"].startswith(("DELETE", "PATCH")):
+                    return "Ask Joe first"
                 if question["action"].endswith("/slow/state"):
                     await asyncio.sleep(60)
                 return None
@@ -48,7 +49,9 @@ async def test_may_this_happen(tmp_path):
                 await web.delete()
             assert refusal.value.status == 403
             await (await c.instance("web")).delete()  # the script itself isn't asked
-            assert asked == ["POST /1.0/instances", "DELETE /1.0/instances/web"]
+            with pytest.raises(RefusedError, match="Ask Joe"):
+                await other.call("server.update", {"config": {"user.a": "1"}})
+            assert asked == ["POST /1.0/instances", "DELETE /1.0/instances/web", "PATCH /1.0"]
             serving.cancel()
             await until(lambda: not member.api.gateway.hooks.own())
             serving = serve(deadline_s=0.2)

@@ -84,6 +84,10 @@ class CopyHolder:
         async with self._alone([instance_id for instance_id, _ in message.instances]):
             ours = self._ours()
             refusals = {one: _refusal(ours.get(one), sender, epoch) for one, epoch in message.instances}
+            for key in self._left_behind(
+                pool
+            ):  # only its old generations tell whose that is, and new ones replace them
+                refusals[instance_of(key)] = "what it has left here under another name is not put aside yet"
             for instance_id in [i for i, refusal in refusals.items() if not refusal]:
                 try:
                     refusals[instance_id] = await self._left_over(instance_id)
@@ -155,7 +159,7 @@ class CopyHolder:
                 stream = Unpacking(chunks)
                 await stream.head()  # the owner still waits for this very message: what it wants to be kept is so
                 await self._make_room(pool, generations, message, refusals)
-                found = await generations.take_in(pool, _accepted(stream, refusals))
+                found = await generations.take_in(pool, stream.accepted(refusals))
             come = {part.name: part.instance_id for part in message.parts if found.get(part.name) == ""}
             refusals |= await growth.drop_overgrown(self._host, pool, generations, come)
         return [refusals[part.name] or found.get(part.name, "it has not come") for part in message.parts]
@@ -341,7 +345,7 @@ class CopyHolder:
         me, failed = self._host.member_id(), list[int]()
         with self._host.database().snapshot() as snapshot:
             rows = leases.copies(snapshot)
-            left = leases.left_behind(snapshot, self._host.pool(pool.name).id, me)
+        left = self._left_behind(pool)
         ours = {row.instance_id for row in rows if row.member_id == me or row.owner == me}
         for instance_id in sorted({row.instance_id for row in rows if row.member_id == me}):
             async with self._apart(instance_id, failed):
@@ -416,6 +420,9 @@ class CopyHolder:
 
     # --- helpers --------------------------------------------------------------------------------------------
 
+    def _left_behind(self, pool: PoolSpec) -> dict[str, tuple[str, str]]:
+        return leases.left_behind(self._host.database(), self._host.pool(pool.name).id, self._host.member_id())
+
     def _record(self, instance_id: int) -> InstanceRecord | None:
         with self._host.database().snapshot() as snapshot:
             return queries.by_id(snapshot, instance_id)
@@ -441,10 +448,3 @@ def _refusal(row: leases.CopyRow | None, sender: int, epoch: int) -> str:
     if row is None:
         return NOT_OURS
     return "" if (row.owner, row.epoch, row.given) == (sender, epoch, False) else ANOTHER
-
-
-async def _accepted(stream: Unpacking, refusals: Mapping[str, str]) -> AsyncIterator[tuple[str, AsyncIterator[bytes]]]:
-    """Yield what was not refused, and was announced; the rest is read and forgotten."""
-    async for name, chunks in stream.parts():
-        if not refusals.get(name, "It was not announced"):
-            yield name, chunks

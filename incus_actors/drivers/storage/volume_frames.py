@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import asyncio
 import json
-from collections.abc import AsyncGenerator, AsyncIterator, Callable, Sequence
+from collections.abc import AsyncGenerator, AsyncIterator, Callable, Mapping, Sequence
 from contextlib import aclosing, asynccontextmanager
 
 from msgspec import Struct
@@ -137,6 +137,12 @@ class Unpacking:
                 pass  # a format that ends before its bytes do
         if await self._take(len(_END)) != _END:
             raise DriverError(f"{HELD} is damaged")
+
+    async def accepted(self, refusals: Mapping[str, str]) -> AsyncIterator[tuple[str, AsyncIterator[bytes]]]:
+        """Yield the parts that were announced in `refusals`, and have none there; the rest is read and forgotten."""
+        async for name, chunks in self.parts():
+            if not refusals.get(name, "It was not announced"):
+                yield name, chunks
 
     async def _rest(self) -> AsyncIterator[bytes]:
         while self._open:

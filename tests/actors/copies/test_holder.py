@@ -20,9 +20,11 @@ from incus_actors.state.queries.leases import CopyRow
 
 
 async def test_what_can_not_be_put_aside_costs_only_its_own_instance(monkeypatch: Any) -> None:
-    """A full disk, or a row that can't be read: the other instances' copies go on."""
+    """A full disk, or a row that can't be read: the other instances' copies go on. Nothing comes either of one that had another name here: only
+    its old generations tell whose volume that is."""
     nothing = cast(Any, None)
     holder = CopyHolder(nothing, nothing, nothing)
+    monkeypatch.setattr(holder, "_left_behind", lambda _pool: {"9-ab": ("default", "old")}, raising=False)
     row = SimpleNamespace(owner=1, epoch=3, given=False)
 
     async def there(_pool: object) -> list[str]:
@@ -34,11 +36,11 @@ async def test_what_can_not_be_put_aside_costs_only_its_own_instance(monkeypatch
         return ""
 
     monkeypatch.setattr(holder, "_pool", lambda _name: (None, SimpleNamespace(there=there)))
-    monkeypatch.setattr(holder, "_ours", lambda: dict.fromkeys((7, 8), cast(CopyRow, row)))
+    monkeypatch.setattr(holder, "_ours", lambda: dict.fromkeys((7, 8, 9), cast(CopyRow, row)))
     monkeypatch.setattr(holder, "_record", lambda _id: None)
     monkeypatch.setattr(holder, "_left_over", left_over)
-    answer = await holder.have(1, Have("local", [(7, 3), (8, 3)]))
-    assert ["No space left" in answer[0][0], answer[1]] == [True, [""]]
+    answer = await holder.have(1, Have("local", [(7, 3), (8, 3), (9, 3)]))
+    assert ["No space left" in answer[0][0], answer[1], "not put aside yet" in answer[2][0]] == [True, [""], True]
 
 
 async def test_what_can_not_be_tidied_up_keeps_nobody_elses(monkeypatch: Any) -> None:

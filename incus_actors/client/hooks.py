@@ -52,7 +52,16 @@ async def serve(cluster: Cluster, query: Mapping[str, str], answer: Answer) -> N
             await asyncio.sleep(AGAIN_S)
 
 
+def _object(body: str) -> dict[str, Any] | None:
+    try:
+        return msgspec.json.decode(body, type=dict[str, Any])
+    except (msgspec.DecodeError, RecursionError):
+        return None
+
+
 async def _answer(talk: Talk, asked: _Asked, answer: Answer) -> None:
+    if "body" in asked.question:
+        asked.question["body"] = _object(asked.question["body"])
     try:
         found = await answer(asked.question)
     except Exception:  # the cluster decides without it, at once

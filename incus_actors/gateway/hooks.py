@@ -19,7 +19,6 @@ from incus_actors.actors.runtime.actor import Actor, ChildSpec, Later
 from incus_actors.actors.runtime.messages import remote_message
 from incus_actors.actors.runtime.system import ActorSystem
 from incus_actors.errors import ApiError, BadRequestError, ConflictError, ForbiddenError, NotFoundError
-from incus_actors.model.caller import Caller
 
 _log = logging.getLogger(__name__)
 
@@ -102,6 +101,10 @@ class Hooks:
         others = [(member, hook) for member, hooks in self._elsewhere().items() for hook in hooks]
         return [*((0, own.hook) for own in self._own.values()), *others]
 
+    def has(self, kind: str) -> bool:
+        """Return whether anybody answers such questions."""
+        return any(hook.kind == kind for _, hook in self.all())
+
     async def drop(self, name: str) -> None:
         """Take a hook away, wherever its script is. Raises NotFoundError."""
         found = next(((member, hook) for member, hook in self.all() if hook.name == name), None)
@@ -147,9 +150,8 @@ class Hooks:
         answers = await self._ask(GONE, {"member": member, "instances": instances})
         return [name for _, answer in answers if isinstance(answer, list) for name in answer if isinstance(name, str)]
 
-    async def check(self, action: str, project: str, caller: Caller) -> None:
+    async def check(self, question: dict[str, Any]) -> None:
         """Raise ForbiddenError with a script's words if one objects."""
-        question = {"action": action, "project": project, "caller": caller.requestor()}
         for hook, answer in await self._ask(MAY, question):
             if answer is None and hook.refuses:
                 raise ForbiddenError(f'Not decided: "{hook.name}" doesn\'t answer')

@@ -28,12 +28,13 @@ from incus_actors.errors import (
     UnavailableError,
 )
 from incus_actors.gateway.access import CALLER, caller_of
-from incus_actors.gateway.channels import CLAIM, UNASKED, Claim
+from incus_actors.gateway.channels import CLAIM, Claim
 from incus_actors.gateway.forwarding import MOVED
 from incus_actors.gateway.upgrades import STARTED
 from incus_actors.model.caller import Caller
 from incus_actors.model.config_values import is_true
 from incus_actors.rest.answers import Answers
+from incus_actors.rest.asking import ask_hooks
 from incus_actors.rest.context import GATEWAY, Gateway
 from incus_actors.rest.http import Handler, RouteSpec, error, flag, project_of, sync, take_turn
 from incus_actors.rest.visitors import VISITORS
@@ -285,13 +286,13 @@ def endpoint(spec: RouteSpec, freshness: Freshness, answers: Answers) -> Handler
         try:
             headers = await freshness.barrier(request, spec) if requestor.trusted else {}
         except LeaderElsewhereError as better:
-            await _ask_hooks(request, gateway, requestor)
+            await ask_hooks(request, gateway, requestor)
             return await gateway.forwarder.detour(request, better.member_id, upgrades=spec.upgrades(request))
         authorize_shared(request, spec, requestor, gateway.routing)
-        await _ask_hooks(request, gateway, requestor)
         claim: Claim | None = request.get(CLAIM)
         if claim is not None and (earlier := await claim()) is not None:
             return earlier
+        await ask_hooks(request, gateway, requestor)  # behind the claim: what was done is not refused when asked again
         member_id = await _elsewhere(request, spec, gateway, requestor)
         if member_id is not None:
             return await gateway.forwarder.forward(request, member_id, upgrades=spec.upgrades(request))
@@ -320,15 +321,6 @@ async def _answer(request: web.Request, spec: RouteSpec, gateway: Gateway, reque
         if is_known and await _elsewhere(request, spec, gateway, requestor) is not None:
             raise ConflictError(MOVED) from failure
         raise
-
-
-async def _ask_hooks(request: web.Request, gateway: Gateway, requestor: Caller) -> None:
-    """Scripts may object to changes by users; once, where the request came in. Raises ForbiddenError."""
-    asked = requestor.protocol in ("unix", "tls") and not (
-        requestor.forwarded or requestor.detoured or UNASKED in request
-    )
-    if gateway.hooks is not None and asked and request.method != hdrs.METH_GET and request.path.startswith("/1.0"):
-        await gateway.hooks.check(f"{request.method} {request.path}", project_of(request), requestor)
 
 
 async def _elsewhere(request: web.Request, spec: RouteSpec, gateway: Gateway, requestor: Caller) -> int | None:

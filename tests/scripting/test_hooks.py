@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import os
+from types import SimpleNamespace
 from typing import Any
 
 import pytest
@@ -29,11 +30,12 @@ async def test_may_this_happen(tmp_path):
     async with machines(tmp_path) as (machine,), scripted(machine, server_routes) as member:
         await machine.add_image()
         async with connect(member.address) as c, connect(member.address) as other:
-            asked = []
+            asked, bodies = [], []
 
             async def answer(question):
                 asked.append(question["action"])
-                if question["action"].startswith(("DELETE", "PATCH")):
+                bodies.append(question["body"])
+                if question["action"].startswith(("DELETE", "PATCH", "GET")):
                     return "Ask Joe first"
                 if question["action"].endswith("/slow/state"):
                     await asyncio.sleep(60)
@@ -52,6 +54,9 @@ async def test_may_this_happen(tmp_path):
             with pytest.raises(RefusedError, match="Ask Joe"):
                 await other.call("server.update", {"config": {"user.a": "1"}})
             assert asked == ["POST /1.0/instances", "DELETE /1.0/instances/web", "PATCH /1.0"]
+            assert bodies[1:] == [None, {"config": {"user.a": "1"}}]
+            with pytest.raises(RefusedError, match="Ask Joe"):  # files are written through it
+                await other.call("instances.sftp.get", name="web")
             serving.cancel()
             await until(lambda: not member.api.gateway.hooks.own())
             serving = serve(deadline_s=0.2)
@@ -62,7 +67,7 @@ async def test_may_this_happen(tmp_path):
             assert (row["name"], row["kind"], row["deadline_ms"], row["location"]) == ("joe", "may", 200, "none")
             with pytest.raises(RefusedError, match="exists already"):
                 await other.hook("may", answer, name="joe")
-            await c.call("hooks.delete", name="joe")
+            await other.call("hooks.delete", name="joe")  # it has no say in that
             await serving
             assert await c.call("hooks.list") == []
             serving = serve(deadline_s=0.1, otherwise="refuse")
@@ -103,6 +108,8 @@ async def test_where_shall_this_go(tmp_path):
         order = await placer.place("", "c1")
         assert order[0] == 3
         assert sorted(order) == sorted(before)
+        leaving = SimpleNamespace(name="c1", project="default")
+        assert await placer.evacuation_target(leaving, [1, 2, 3]) == 3
         for nonsense in (None, "node9", 7, ["node1"]):
             wanted[0] = nonsense
             assert sorted(await placer.place("", "c1")) == [1, 2, 3]

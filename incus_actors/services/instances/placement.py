@@ -127,7 +127,12 @@ class InstancePlacer:
 
     async def evacuation_target(self, record: InstanceRecord, members: Sequence[int]) -> int | None:
         """Return who of `members` gets an instance whose member is evacuated, None if nobody has an opinion. Raises MemberError."""
-        return None if self.scriptlet is None else await self.scriptlet.evacuation_target(record, members)
+        chosen = None if self.scriptlet is None else await self.scriptlet.evacuation_target(record, members)
+        if chosen is not None or len(members) < 2:
+            return chosen
+        names = {member.member_id: member.name for member in self._members.candidates()}
+        ids = {names[one]: one for one in members if one in names}
+        return ids.get(await self.ask({"name": record.name, "project": record.project}, list(ids)) or "")
 
     def types_differ(self) -> bool:
         """Return whether some member runs a type of instances that another one doesn't."""

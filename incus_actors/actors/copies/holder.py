@@ -16,7 +16,7 @@ from typing import Final
 from msgspec.structs import replace
 
 from incus_actors.actors.copies.losers import Losers
-from incus_actors.actors.copies.messages import Follow, Have
+from incus_actors.actors.copies.messages import ANOTHER, NOT_OURS, Follow, Have
 from incus_actors.actors.host import Host, pool_spec
 from incus_actors.actors.instances.arrivals import OpenDeparture
 from incus_actors.actors.instances.copies import lacking_bridge
@@ -47,8 +47,6 @@ FREE_LEAST: Final = 0.05  #: of a pool: with less it takes no copies
 SWEEP_S: Final = 1.0
 AGAIN_S: Final = 30.0  #: until what could not be removed is tried again
 FORESEEN_MOST: Final = 8  #: starts that are prepared: each is a process that waits
-NOT_OURS: Final = "this member is to have no copy of it"
-ANOTHER: Final = "another member has the instance now, or has it anew"
 
 
 class CopyHolder:
@@ -304,15 +302,16 @@ class CopyHolder:
     async def _put_aside(self, record: InstanceRecord, volume: VolumeSpec, key: str = "") -> None:
         """See to what an earlier life has left: the root volume, or the attached one with this key."""
         _, generations = self._pool(volume.pool.name)
+        if not key:
+            await self._losers.see_to_strays(generations, volume.pool, key_of(record.id, record.created_at), record)
         base = leases.base(self._host.database(), record.id)
         known = part_of(base, key) if key else base
         if await generations.differs(volume.pool, known, volume):
             await self._losers.keep(record, volume, await generations.made_s(volume.pool, known) if base else None)
         else:
             await self._losers.remove(volume)
-        if key:
-            return
-        await self._host.forget_moved(volume.project, volume.name, volume.kind)
+        if not key:
+            await self._host.forget_moved(volume.project, volume.name, volume.kind)
 
     # --- what nobody wants any more -------------------------------------------------------------------------
 
@@ -389,6 +388,7 @@ class CopyHolder:
             await self._end(instance_id, volume)
             _log.warning('"%s" is no more since this member was away: what it has left here goes', volume.name)
             if record is None:
+                await self._losers.see_to_strays(generations, volume.pool, key, None)
                 await self._losers.remove(volume)
                 await host.forget_moved(volume.project, volume.name, volume.kind)
             else:

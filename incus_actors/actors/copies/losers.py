@@ -21,9 +21,11 @@ from incus_actors.consensus.commit import DuplicateError
 from incus_actors.domain.leases.leases import LOST, LOST_FROM, LOST_SINCE, LOST_UNTIL
 from incus_actors.domain.leases.settings import settings
 from incus_actors.domain.members import parse_rfc3339_ns, rfc3339
-from incus_actors.drivers.storage.specs import VolumeSpec
+from incus_actors.drivers.storage.generations import Generations
+from incus_actors.drivers.storage.pool_threads import listed, on_pool
+from incus_actors.drivers.storage.specs import PoolSpec, VolumeSpec
 from incus_actors.errors import ApiError, NotFoundError
-from incus_actors.state.queries import config, leases, projects
+from incus_actors.state.queries import config, leases, plans, projects
 from incus_actors.state.queries import volumes as queries
 from incus_actors.state.queries.instances import InstanceRecord
 from incus_actors.state.transactions import volumes as transactions
@@ -63,6 +65,32 @@ class Losers:
             await self._ask(DeleteSnapshot(volume, snapshot))  # the generations have them
         await self._ask(RenameVolume(volume, VolumeSpec(volume.pool, name, project.name, kind="custom")))
         _log.warning('what "%s" wrote here, and is not where it runs now, is kept as volume "%s"', record.name, name)
+
+    async def see_to_strays(
+        self, generations: Generations, pool: PoolSpec, key: str, record: InstanceRecord | None
+    ) -> None:
+        """Keep the volumes that were attached to an earlier life of an instance, and that no row here tells of: they, or the instance, have lost
+        their names meanwhile. They go if the instance is no more (`record` None). `key`: of its generations. Raises ApiError, OSError."""
+        host = self._host
+        place = host.volume_path(VolumeSpec(pool, "any", kind="custom")).parent
+        names = sorted(path.name for path in await listed(place, "[!.]*_*"))
+        if not names or any(plan.kind == "volume.rename" for plan in plans.plans(host.database())):
+            return  # while one gets another name, its files have it before its row
+        for project, _, name in (one.partition("_") for one in self._without_rows(pool, names)):
+            volume = VolumeSpec(pool, name, project, kind="custom")
+            is_its = await on_pool(host.storage[pool.driver].has_volume, volume)
+            is_its = is_its and set(await generations.whose(volume)) == {key}
+            if not is_its or not self._without_rows(pool, [volume.disk_name]):
+                continue
+            if record is None or projects.project(host.database(), project) is None:
+                await self.remove(volume)
+            else:
+                await self.keep(record, volume, None)
+
+    def _without_rows(self, pool: PoolSpec, disk_names: list[str]) -> list[str]:
+        rows = queries.volumes(self._host.database(), type_="custom", node_id=self._host.member_id(), whole=False)
+        known = {f"{row.project}_{row.name}" for row in rows if row.pool == pool.name}
+        return [name for name in disk_names if name not in known]
 
     def _life(self, record: InstanceRecord, volume: VolumeSpec) -> str:
         standing = leases.standing(self._host.database(), record.id)

@@ -12,6 +12,8 @@ import msgspec
 from incus_actors.actors.runtime.messages import remote_message
 
 PATH: Final = "copies"
+NOT_OURS: Final = "this member is to have no copy of it"
+ANOTHER: Final = "another member has the instance now, or has it anew"
 
 
 @remote_message("copies.have")

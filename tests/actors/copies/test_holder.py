@@ -8,8 +8,8 @@ from typing import Any, cast
 
 import pytest
 
-from incus_actors.actors.copies.holder import ANOTHER, NOT_OURS, CopyHolder
-from incus_actors.actors.copies.messages import Follow, Have, Wanted
+from incus_actors.actors.copies.holder import CopyHolder
+from incus_actors.actors.copies.messages import ANOTHER, NOT_OURS, Follow, Have, Wanted
 from incus_actors.drivers.base import DriverError, RunStatus
 from incus_actors.drivers.storage.specs import PoolSpec, Usage, VolumeSpec
 from incus_actors.errors import MemberError, MemberUnreachableError
@@ -104,7 +104,7 @@ async def test_what_was_deleted_meanwhile_goes_if_it_is_that(
         forget_moved=lambda *_which: do("forgotten"),
         commit=lambda _transaction: do("said"),
     )
-    losers = SimpleNamespace(remove=lambda _volume: do("removed"))
+    losers = SimpleNamespace(remove=lambda _volume: do("removed"), see_to_strays=lambda *_of: do("strays"))
     holder = CopyHolder(cast(Any, host), cast(Any, losers), cast(Any, None))
     monkeypatch.setattr(holder, "_record", lambda _id: row and SimpleNamespace(name=row))
     monkeypatch.setattr(holder, "_is_of", lambda _key, _id: row is not None)
@@ -117,7 +117,7 @@ async def test_what_was_deleted_meanwhile_goes_if_it_is_that(
 
     volume = VolumeSpec(PoolSpec("local", "btrfs"), "c1")
     await holder._see_to(cast(Any, SimpleNamespace(whose=says)), "7-ab", volume)
-    assert did == {"removed": ["removed", "forgotten"], "aside": ["aside"], "": []}[done] + ["said"]
+    assert did == {"removed": ["strays", "removed", "forgotten"], "aside": ["aside"], "": []}[done] + ["said"]
 
 
 async def test_an_owner_that_dies_while_it_sends_is_worth_one_line(monkeypatch: Any, caplog: Any) -> None:

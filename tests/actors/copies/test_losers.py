@@ -2,14 +2,19 @@
 
 from __future__ import annotations
 
+import os
 from types import SimpleNamespace
 from typing import Any, cast
 
+import pytest
+from instance_kit import machines
 from state_kit import NOW, ScratchState, miscounted
 
 from incus_actors.actors.copies.losers import Losers
 from incus_actors.drivers.storage.specs import PoolSpec, VolumeSpec
+from incus_actors.model.instances import InstanceSource
 from incus_actors.model.transaction import Statement, Transaction
+from incus_actors.model.volumes import VolumesPost
 
 
 async def test_it_is_kept_for_a_project_that_may_have_nothing_more(tmp_path: Any) -> None:
@@ -50,3 +55,27 @@ async def test_it_is_kept_for_a_project_that_may_have_nothing_more(tmp_path: Any
     more = Transaction((Statement("INSERT INTO profiles (name, project_id) VALUES ('q', 2)"),))
     assert state.run(more).error.startswith("Reached maximum aggregate value")
     state.close()
+
+
+@pytest.mark.skipif(os.geteuid() != 0, reason="volumes belong to root")
+@pytest.mark.parametrize("is_gone", [False, True])
+async def test_attached_volumes_that_have_lost_their_names_do_not_stay_without_a_row(
+    tmp_path: Any, is_gone: bool
+) -> None:
+    async def whose(volume: VolumeSpec) -> set[str]:
+        return set() if volume.name == "nobodys" else {"1-ab"}
+
+    async with machines(tmp_path) as (one,):
+        await one.create("c1", source=InstanceSource(type="none"))
+        await one.volumes.life.create("local", "default", VolumesPost(name="has_row"))
+        record, place = one.host.record(1), one.volume("c1").parent.with_name("custom")
+        for name in ("nobodys", "old_name"):
+            (place / f"default_{name}").mkdir()
+        await Losers(one.host, one.server.actors).see_to_strays(
+            cast(Any, SimpleNamespace(whose=whose)),
+            one.host.volume_of(record).pool,
+            "1-ab",
+            None if is_gone else record,
+        )
+        left = sorted(path.name.removeprefix("default_").partition("-")[0] for path in place.iterdir())
+        assert left == ["has_row", "nobodys", *([] if is_gone else ["old_name.lost"])]

@@ -266,7 +266,7 @@ def _differs(directory: Path, name: str, volume: Path) -> bool:
 
 def _whose(directory: Path, path: Path) -> set[str]:
     """Those that were made of it, and the one that it was made of."""
-    volume, there = kernel.about(path), _complete(directory)
+    volume, there = kernel.about(path), _complete(directory, parts=True)
     return {
         n.partition("@")[0]
         for n, one in there.items()

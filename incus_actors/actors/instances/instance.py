@@ -17,6 +17,7 @@ from incus_actors.actors.host import STORAGE_PATH, Host, check_free, check_usabl
 from incus_actors.actors.instances import disks, idmaps, nics
 from incus_actors.actors.instances.allowed import Autorestarts, check_allowed, held_keys
 from incus_actors.actors.instances.clean_stop import CleanStop
+from incus_actors.actors.instances.host_stop import was_asked
 from incus_actors.actors.instances.messages import (
     AwaitStop,
     Delete,
@@ -409,7 +410,8 @@ class InstanceActor(Actor):
                 return
         try:
             # A plan that has the instance to itself starts it at its end, wherever that is, if it is to run.
-            await self._stopped(record, None, "instance-shutdown", again and plan is not None)
+            keep_power = plan is not None and (again or was_asked(self._host, record))
+            await self._stopped(record, None, "instance-shutdown", keep_power)
         except ApiError as error:
             _log.warning("instance %s has stopped, but that is not recorded yet: %s", record.name, error)
 

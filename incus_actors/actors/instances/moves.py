@@ -8,6 +8,7 @@ Begun by the service of moves and by evacuations; must never start an instance h
 from __future__ import annotations
 
 import asyncio
+import contextlib
 import logging
 import time
 from collections.abc import Awaitable, Callable
@@ -20,7 +21,7 @@ from incus_actors.actors.host import Host
 from incus_actors.actors.instances import live
 from incus_actors.actors.instances.arrivals import ARRIVALS_PATH, SEND, Arrive, Expect
 from incus_actors.actors.instances.departures import Departure, forget_moments
-from incus_actors.actors.instances.host_stop import timeout_of
+from incus_actors.actors.instances.host_stop import note_asked, timeout_of, was_asked
 from incus_actors.actors.instances.kept_backups import LeavingBackups, TakeBackups, leaving, offered
 from incus_actors.actors.instances.messages import Settle, Stop
 from incus_actors.actors.instances.recovery import Beginnings
@@ -277,6 +278,7 @@ class MovePlans:
         if record.expanded_config.get("boot.host_shutdown_action") == "force-stop":
             await ask_instance(self._system, record.id, Stop(force=True, keep_power=True, by_plan=True))
             return
+        note_asked(self._host, record)
         try:
             await ask_instance(
                 self._system, record.id, Stop(timeout_s=timeout_of(record), keep_power=True, by_plan=True)
@@ -287,7 +289,13 @@ class MovePlans:
 
     async def _stay(self, work: Work) -> None:
         """Nothing has become of it: the instance goes on here if it ran."""
-        await live.stay(self._host, self._host.record(work.subject_id))
+        record = self._host.record(work.subject_id)
+        await live.stay(self._host, record)
+        if work.given is None and was_asked(
+            self._host, record
+        ):  # by the daemon before: it may still be on its way down
+            with contextlib.suppress(BadRequestError):  # it has just ended
+                await self._stop(record)
         await resume_instance(self._system, work.subject_id)
         await forget_moments(self._host, self._system, self._host.volume_of(self._host.record(work.subject_id)))
 

@@ -54,6 +54,8 @@ async def test_the_old_member_dies_in_the_middle(pair, moment, monkeypatch):
     await first.start()
     await settled(first, second)
     await until(lambda: first.driver.running == {"c1": RunStatus.RUNNING})
+    if moment == "while it stops":
+        assert first.driver.calls.count("start c1") == 2, "its init had been told to end, and would have, for good"
     assert location(first) == 1
     assert second.driver.running == {}
     await until(lambda: not second.volume("c1").exists())

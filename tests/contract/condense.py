@@ -51,7 +51,8 @@ def condensed(name: str, recording: dict[str, Any]) -> dict[str, Any]:
         if exchange["answer"] == BYTES:
             exchange["answer_headers"] = _headers(response)
         kept.append(exchange)
-    return {"name": name, "command": recording["command"], "exchanges": kept}
+    error = recording["stderr"].partition("Error: ")[2].partition("\n")[0]
+    return {"name": name, "command": recording["command"], "error": error, "exchanges": kept}
 
 
 def main() -> None:

@@ -25,6 +25,7 @@ MAPS = frozenset(
         "storage_pools",
         "devices",
         "properties",
+        "templates",
         "kernel_features",
         "lxc_features",
     }
@@ -91,6 +92,7 @@ class Player:
     def __init__(self, unix_socket: Path) -> None:
         self._socket = unix_socket
         self._etags: dict[str, str] = {}
+        self.fetched = b""  #: the file that a replay was given last
 
     def send(self, method: str, path: str, body: Any, *, if_match: bool) -> tuple[int, Any]:
         """Return status and decoded body."""
@@ -150,9 +152,9 @@ def replay(recording: dict[str, Any], player: Player, data: bytes = b"") -> list
             made = (ended["metadata"] or {}).get("fingerprint", "")
         where, recorded = f"{number} {method} {path}", ours(exchange["answer"])
         if exchange.get("answer_headers"):
-            status, headers, content = player.transfer(method, path, None, {})
+            status, headers, player.fetched = player.transfer(method, path, None, {})
             told, expected = _described(headers), _described(exchange["answer_headers"])
-            if (status, told) != (exchange["status"], expected) or not content:
+            if (status, told) != (exchange["status"], expected) or not player.fetched:
                 found.append(f"{where}: {exchange['status']} {expected} became {status} {told}")
             continue
         if exchange.get("headers"):
@@ -181,4 +183,11 @@ def replay(recording: dict[str, Any], player: Player, data: bytes = b"") -> list
         if path.partition("?")[0] == "/1.0/operations":  # {"running": [...], ...}
             recorded, answer = ({"metadata": _first(b["metadata"])} for b in (recorded, answer))
         found += [f"{where}{text}" for text in differences(recorded.get("metadata"), answer.get("metadata"))]
-    return found
+    return found + _outcome(recording["error"], [player.ended(one)["err"] for one in operations.values()])
+
+
+def _outcome(printed: str, errors: list[str]) -> list[str]:
+    """Return how operations have ended otherwise than the client told: it hears that from events, which are not replayed."""
+    error = normalised("".join(errors))
+    same = normalised(ours(printed)).endswith(error) if error else not (printed and errors)
+    return [] if same else [f"the end {printed!r} became {error!r}"]

@@ -109,6 +109,19 @@ RECORDED_SNAPSHOT = "4153c37547a34c875c84870fa050790893e8ad619ba555f1b911b45abba
 RECORDED_IMAGE = "22735f6799deb783ae28fe0783428f062b107f8bbe197d32e0e6c04ac7a6a7cd"
 
 
+#: A day with instances, each command on what those before have left. Not among them: what we do and Incus refused (to pause, to copy or
+#: move one that runs), an import under a name that is taken (we refuse it sooner), and what goes over websockets or SFTP.
+INSTANCE_COMMANDS = """
+launch-target launch-target2 launch-badtarget launch-badgroup init init-empty launch-dup list-json list-fast
+info-instance-remote config-show-expanded start-again restart stop-force stop-again start delete-running rename-running
+rename config-set-instance config-set-instance-bad config-device-add config-device-set config-device-remove
+config-device-override config-edit-instance snapshot-create snapshot-create-dup snapshot-create-expiry snapshot-list
+snapshot-show snapshot-restore snapshot-rename snapshot-delete snapshot-delete-missing info-instance-snap exec-stopped
+file-missing-instance copy copy-instance-only copy-target copy-snapshot copy-refresh move-target-rename move-rename
+move-group export import rebuild del-imp config-template-list config-metadata-show
+""".split()  # noqa: SIM905 - a list would take a line for each
+
+
 #: What a member is asked to fetch from a server whose certificate nobody knows.
 STREAM_COMMANDS = ["image-copy-simplestreams", "launch-simplestreams"]
 
@@ -177,15 +190,13 @@ def test_replay_of_imports_and_exports(player: Player, image: str, tmp_path: Pat
     assert replay(named(recording("image-export"), RECORDED_IMAGE, image), player) == []
 
 
-def test_replay_of_publishing(player: Player, image: str) -> None:
-    for path, body in [
-        ("/1.0/instances", {"name": "ci2", "source": {"type": "image", "fingerprint": image}}),
-        ("/1.0/instances/ci2/snapshots", {"name": "s1b"}),
-    ]:
-        _, answer = player.send("POST", path, body, if_match=False)
-        assert player.ended(answer["metadata"]["id"])["err"] == ""
-    for command in ("publish", "publish-snapshot"):
-        assert replay(recording(command), player) == []
+def test_replay_of_instances(player: Player, image: str) -> None:
+    found = {}
+    for command in (*INSTANCE_COMMANDS, "publish", "publish-snapshot"):
+        recorded = named(named(recording(command), RECORDED_IMAGE, image), '"pool": "local"', '"pool": "default"')
+        recorded = named(recorded, 'filename="', 'filename=backup0"')  # Incus leaves the name out
+        found[command] = replay(recorded, player, player.fetched)
+    assert not (wrong := [f"{command}: {one}" for command, told in found.items() for one in told]), "\n".join(wrong)
     _, alias = player.send("GET", "/1.0/images/aliases/pub2", None, if_match=False)
     assert replay(named(recording("image-delete-alias"), RECORDED_SNAPSHOT, alias["metadata"]["target"]), player) == []
     assert player.send("GET", "/1.0/images/aliases/pub2", None, if_match=False)[0] == 404

@@ -338,9 +338,8 @@ class InstanceActor(Actor):
             return
         keys: dict[str, str | None] = {SAVED: "true"} if saved else {}
         if not keep_power:
-            gone = nics.running_keys(self._host, record, None)
-            keys = {**keys, _POWER: "STOPPED", "volatile.last_state.ready": "false", **gone}
-            keys |= held_keys(self._host, record)
+            keys |= {_POWER: "STOPPED", "volatile.last_state.ready": "false"}
+            keys |= {**nics.running_keys(self._host, record, None), **held_keys(self._host, record)}
         if keys:
             self._record_later(keys)  # if it can't be now
             await self._set_keys({})
@@ -361,8 +360,12 @@ class InstanceActor(Actor):
                 await self._host.driver.stop(self._host.spec_or_less(record), force=True)
             else:
                 await self._clean_or_killed(record, message.timeout_s, clean)
-            # Read again: its profiles may have changed while it stopped.
-            await self._start(self._ready(), message.caller, action="instance-restarted")
+            record = self._ready()  # again: its profiles may have changed while it stopped
+            try:
+                await self._start(record, message.caller, action="instance-restarted")
+            except ApiError:  # it counts as stopped, or its next move would start it; an ephemeral one keeps its files
+                await self._stopped(replace(record, ephemeral=False), message.caller, "instance-stopped", False)
+                raise
         finally:
             self._clean_stop = None
             clean.done.set()

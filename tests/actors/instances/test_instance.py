@@ -64,6 +64,15 @@ async def test_a_failed_start_keeps_the_instance(machine):
     assert machine.instances.life.get("default", "c1").status == "Stopped"
 
 
+async def test_a_restart_that_fails_leaves_a_stopped_instance(machine):
+    """It was still written down as running: its next move started it."""
+    await machine.create(start=True, ephemeral=True)
+    machine.driver.fail["start"] = DriverError("no cgroup")
+    with pytest.raises(DriverError, match="no cgroup"):
+        await (await actor(machine)).ask(Restart(force=True), deadline_s=60)
+    assert machine.config("c1")["volatile.last_state.power"] == "STOPPED"
+
+
 async def test_killed_in_the_middle_of_a_create_it_is_removed_at_the_next_start(machine):
     machine.driver.hold["prepare"] = asyncio.Event()
     creating = spawn(machine.create(), name="test")

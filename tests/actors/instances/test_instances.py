@@ -9,7 +9,7 @@ from types import SimpleNamespace
 import pytest
 from instance_kit import ignore, machines, until
 
-from incus_actors.actors.host import INSTANCES_PATH, STATES_PATH
+from incus_actors.actors.host import INSTANCES_PATH, STATES_PATH, Host
 from incus_actors.actors.instances import states
 from incus_actors.actors.instances.instances import ActorFor, InstancesSupervisor, StopAll
 from incus_actors.actors.instances.messages import FollowProfile
@@ -101,6 +101,24 @@ async def test_after_a_reboot_what_ran_runs_again_by_priority(machine):
     starts = [call for call in machine.driver.calls if call.startswith("start")]
     assert starts[0] == "start b"
     await until(lambda: machine.config("never")["volatile.last_state.power"] == "STOPPED")
+
+
+async def test_nothing_starts_after_a_reboot_until_a_quorum_has_confirmed_the_rows(machine, monkeypatch):
+    await machine.create(start=True)
+    asked, quorum, certain = asyncio.Event(), asyncio.Event(), Host.certain
+
+    async def late(host):
+        asked.set()
+        await quorum.wait()
+        await certain(host)
+
+    monkeypatch.setattr(Host, "certain", late)
+    await machine.restart(machine.driver.running.clear)
+    await asked.wait()
+    await asyncio.sleep(0.1)
+    assert machine.driver.running == {}
+    quorum.set()
+    await until(lambda: "c1" in machine.driver.running)
 
 
 async def test_those_of_one_priority_start_together(machine):

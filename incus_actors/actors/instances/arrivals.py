@@ -24,10 +24,11 @@ from incus_actors.actors.plans.plans import Plans
 from incus_actors.actors.runtime.actor import Actor, Later
 from incus_actors.actors.runtime.messages import remote_message
 from incus_actors.actors.storage import growth
-from incus_actors.actors.storage.messages import ReceiveVolume
+from incus_actors.actors.storage.messages import CopyVolume, ReceiveVolume
 from incus_actors.consensus.commit import DuplicateError
 from incus_actors.domain.instances import root_disk
 from incus_actors.drivers.storage.base import CHANGES, ROUND
+from incus_actors.drivers.storage.path_storage import PathStorage
 from incus_actors.drivers.storage.specs import VolumeSpec
 from incus_actors.drivers.storage.volume_frames import Unpacking, lent
 from incus_actors.errors import ApiError, ConflictError, MemberError, NotFoundError
@@ -186,14 +187,7 @@ class ArrivalsActor(Actor):
             volume_id = int(outcome.rows[0][0][0] or 0)
             if message.backups:
                 await self._take_backups(message.member_id, message.backups, volume_id, message.claim)
-            async with self._open(message, volume) as chunks:
-                stream = Unpacking(self._while_wanted(chunks, message.claim))
-                head = await stream.head()
-                parts = self._parts(stream, message, volume)
-                most = growth.most_bytes(host, record, volume)
-                bounded = msgspec.structs.replace(growth.as_it_is(host, record, volume), most_bytes=most)
-                taking = ReceiveVolume(bounded, head.form, parts, moves=True)
-                await self.context.system.ref(STORAGE_PATH).ask(taking, deadline_s=WORK_S)
+            await self._fill(message, record, volume)
             if message.live is not None:
                 await live.take_in(host, self.context.system, record, message.live, self._connect)
             row = plan_queries.by_claim(host.database(), plan.new.claim)
@@ -201,6 +195,23 @@ class ArrivalsActor(Actor):
                 raise ConflictError("The instance was removed meanwhile")
             ready.set_result([volume_id, row.id, row.claim])
             await self._given_up(message.claim)
+
+    async def _fill(self, message: Arrive, record: InstanceRecord, volume: VolumeSpec) -> None:
+        """Make the volume. A stopped container that stays in its btrfs pool is cloned: a stream would write all again that it shares with its image."""
+        host, storage = self._host, self.context.system.ref(STORAGE_PATH)
+        sized = growth.as_it_is(host, record, volume)
+        own = host.departures.get(message.departure) if message.member_id == host.member_id() else None
+        driver = host.storage[volume.pool.driver]
+        clones = isinstance(driver, PathStorage) and driver.caches_images and not volume.is_disk  # ZFS would send it
+        if clones and own is not None and own.stop is None and own.volume.pool.name == volume.pool.name:
+            await storage.ask(CopyVolume(own.volume, sized, own.snapshots), deadline_s=WORK_S)
+            return
+        async with self._open(message, volume) as chunks:
+            stream = Unpacking(self._while_wanted(chunks, message.claim))
+            head = await stream.head()
+            parts = self._parts(stream, message, volume)
+            bounded = msgspec.structs.replace(sized, most_bytes=growth.most_bytes(host, record, volume))
+            await storage.ask(ReceiveVolume(bounded, head.form, parts, moves=True), deadline_s=WORK_S)
 
     async def _take_backups(
         self, member_id: int, departure: str, volume_id: int, claim: str = "", *, late: bool = False

@@ -255,6 +255,24 @@ async def test_to_another_pool_and_project_of_the_same_member(tmp_path):
         await settled(machine)
 
 
+async def test_what_stands_still_and_stays_in_its_pool_is_cloned(tmp_path, monkeypatch):
+    async with machines(tmp_path) as (machine,):
+        await machine.add_image()
+        await machine.create("c1")
+        await machine.execute("INSERT INTO projects (name, description) VALUES ('p', '')", topic="projects")
+        monkeypatch.setattr(machine.storage, "caches_images", True)
+        async with served(machine) as api:
+            await api("POST", f"{ONE}/snapshots", {"name": "s0"})
+            content(machine).write_text("later")
+            status, operation = await api("POST", ONE, {"migration": True, "project": "p"})
+            assert (status, "fs_progress" in (operation["metadata"] or {})) == (200, False), "nothing was sent"
+            assert content(machine, "p_c1").read_text() == "later"
+            assert (await api("PUT", f"{ONE}?project=p", {"restore": "s0"}))[0] == 200
+            assert content(machine, "p_c1").read_text() == "x"
+        await settled(machine)
+        assert not machine.volume("c1").exists()
+
+
 async def test_a_start_that_is_under_way_is_part_of_the_move(pair):
     first, second = pair
     await first.create("c1")

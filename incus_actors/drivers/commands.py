@@ -74,6 +74,7 @@ class CommandError(DriverError):
     def __init__(self, argv: Sequence[str], code: int, stderr: str) -> None:
         said = " ".join(line.strip() for line in stderr.splitlines() if line.strip())
         super().__init__(f"Failed to run: {' '.join(argv)}: exit status {code} ({said})")
+        self.program = argv[0]
         self.stderr = stderr
         self.code = code
 

@@ -213,6 +213,8 @@ class Archive:
         try:
             return await self.text(INDEX)
         except commands.CommandError as error:
+            if error.program != "tar":  # it can't be decompressed
+                raise BadRequestError(f"Backup is damaged: {error.stderr.strip()}") from error
             raise BadRequestError(f'Backup is missing at "{INDEX}"') from error
 
     async def text(self, name: str) -> bytes:

@@ -22,7 +22,6 @@ from incus_actors.model.instances import (
     InstancesPut,
     InstanceStatePut,
 )
-from incus_actors.services.instances.snapshots import editable as editable_snapshot
 from incus_actors.services.jobs import Job, Transfer, receiver, sender, silent
 from incus_actors.services.urls import url_of
 
@@ -187,7 +186,7 @@ class InstanceRequests:
     ) -> Job:
         """Return how a snapshot expires at another time."""
         snapshots = self._cases.snapshots
-        expect(editable_snapshot(snapshots.get(project, name, snapshot)))
+        snapshots.check_update(project, name, snapshot, put, expect)
         update = partial(snapshots.update, project, name, snapshot, put, expect=expect, caller=caller)
         return silent("Updating snapshot", update, _about(project, name, snapshot))
 

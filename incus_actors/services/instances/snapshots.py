@@ -177,6 +177,11 @@ class InstanceSnapshotService:
 
     # --- changing -------------------------------------------------------------------------------------------
 
+    def check_update(self, project: str, name: str, snapshot: str, put: InstanceSnapshotPut, expect: Expect) -> None:
+        """Raise NotFoundError, PreconditionFailedError, BadRequestError before the operation begins."""
+        expect(editable(self.get(project, name, snapshot)))
+        normal_time(put.expires_at or "")
+
     async def update(
         self,
         project: str,
@@ -209,6 +214,10 @@ class InstanceSnapshotService:
         """Raise NotFoundError, BadRequestError, ConflictError before the operation begins."""
         record = self._life.record(project, name)
         self._row(record, snapshot)
+        if not new:
+            raise BadRequestError("A new name for the instance must be provided")
+        if "/" in new:
+            raise BadRequestError('Invalid snapshot name: Cannot contain "/"')
         check_name(new)
         if any(row.name == new for row in self.rows(record)):
             raise ConflictError(f"Name '{name}/{new}' already in use")

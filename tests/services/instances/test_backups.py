@@ -135,6 +135,8 @@ async def test_a_damaged_archive_leaves_nothing(machine: Machine) -> None:
         with pytest.raises(ApiError):
             await take_in(machine, half, "c2")
         assert_nothing_left(machine, "c1")
+    with pytest.raises(ApiError, match="Backup is damaged: "):
+        await take_in(machine, packed[:100], "c2")
 
 
 @pytest.fixture

@@ -159,6 +159,7 @@ async def test_renamed_and_deleted_it_is_so_on_disk_and_in_the_list_of_volumes(m
     await snapshot(api, "s2")
     place = machine.volume("c1").parent.parent / "containers-snapshots/c1"
     assert await api("POST", f"{ALL}/s1", {"name": "s2"}) == (409, "Name 'c1/s2' already in use")
+    assert await api("POST", f"{ALL}/s1", {"name": "a/b"}) == (400, 'Invalid snapshot name: Cannot contain "/"')
     status, operation = await api("POST", f"{ALL}/s1", {"name": "old"})
     assert (status, operation["description"]) == (200, "Renaming snapshot")
     assert sorted(path.name for path in place.iterdir()) == ["old", "s2"]
@@ -188,6 +189,8 @@ async def test_expiry_comes_from_the_instance_or_the_request_and_can_be_changed(
     await snapshot(api, "past", expires_at="2020-01-01T00:00:00Z")
     _, shown = await api("GET", f"{ALL}?recursion=1")
     assert [one["expires_at"] > ZERO_TIME for one in shown] == [True, False, True]
+    no_time = 'parsing time "soon" as "2006-01-02T15:04:05Z07:00": cannot parse "soon" as "2006"'
+    assert await api("PUT", f"{ALL}/never", {"expires_at": "soon"}) == (400, no_time)
     assert (await api("PUT", f"{ALL}/never", {"expires_at": "2021-01-01T00:00:00Z"}))[0] == 200
     await machine.volumes.schedule.tick()
     assert await api("GET", ALL) == (200, [f"{ALL}/day"])

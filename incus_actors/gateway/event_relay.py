@@ -66,6 +66,7 @@ class _Origin(msgspec.Struct):
     first_contact: bool = True
     catching_up: bool = False
     silent_since: float | None = None
+    unanswered: int = 0  #: marks since its last word, while somebody here may wait for an operation of its
     watched: bool = False
     confirmed: tuple[int, int] = (0, 0)  #: what it has heard of us
     sent: int = 0  #: up to which of our events it was sent them
@@ -183,7 +184,7 @@ class EventRelay:
         if batch.epoch == self.epoch:
             return False  # ours: while a server joins it still goes by the id that another member has there
         origin = self.origin(member)
-        origin.silent_since = None
+        origin.silent_since, origin.unanswered = None, 0
         if self._new_epoch(member, origin, batch.epoch):
             return True
         end = batch.first + len(batch.events)
@@ -199,7 +200,7 @@ class EventRelay:
         if mark.epoch == self.epoch:
             return False
         origin = self.origin(member)
-        origin.silent_since, origin.confirmed = None, mark.heard
+        origin.silent_since, origin.unanswered, origin.confirmed = None, 0, mark.heard
         origin.listens, origin.prompt = mark.listens, mark.prompt
         if mark.listens:
             self.send([member])
@@ -329,13 +330,12 @@ class EventRelay:
         origin = self.origin(member)
         origin.watched, origin.confirmed = False, (0, 0)
         origin.listens = origin.told = origin.prompt = True  # as it is when both begin
-        if origin.silent_since is None:
-            origin.silent_since = time.monotonic()
+        if origin.silent_since is None:  # the link to a host without power breaks only after seconds: these count
+            origin.silent_since = time.monotonic() - max(origin.unanswered - 2, 0) * MARK_S
 
     def overdue(self) -> None:
         """Give up operations of members that have been silent for too long, or are members no more."""
-        known = self.members()
-        now = time.monotonic()
+        known, now = self.members(), time.monotonic()
         for member, origin in list(self._origins.items()):
             if member not in known:
                 self.give_up(member, "is no member any more")
@@ -345,8 +345,7 @@ class EventRelay:
 
     def give_up(self, member: int, why: str) -> None:
         """Tell the watchers here that the operations of `member` failed."""
-        origin = self.origin(member)
-        name = self.members().get(member, str(member))
+        origin, name = self.origin(member), self.members().get(member, str(member))
         for operation_id, encoded in list(origin.running.items()):
             self._end(origin, operation_id, encoded, f'Member "{name}" {why}: the operation may have been interrupted')
 
@@ -354,8 +353,7 @@ class EventRelay:
         self, origin: _Origin, operation_id: str, encoded: bytes, err: str, metadata: dict[str, Any] | None = None
     ) -> None:
         origin.running.pop(operation_id, None)
-        now_ns = time.time_ns()
-        body = msgspec.json.decode(encoded)
+        now_ns, body = time.time_ns(), msgspec.json.decode(encoded)
         if metadata is None:
             changes = {"status": "Failure", "status_code": FAILURE, "err": err, "may_cancel": False}
             metadata = {**body["metadata"], **changes, "updated_at": timestamp(now_ns)}
@@ -445,6 +443,8 @@ class EventRelayActor(Actor):
             if not origin.watched and origin.silent_since is None:
                 origin.watched = True
                 self.context.watch(self.context.system.ref(self.context.path, member))
-            if not self._relay.is_confirmed(member):
+            awaited = bool(origin.running) and self._relay.listens
+            origin.unanswered = origin.unanswered + 1 if awaited else 0
+            if awaited or not self._relay.is_confirmed(member):
                 self._relay.send([member])
                 self._relay.tell(member)

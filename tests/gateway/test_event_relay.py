@@ -215,6 +215,25 @@ async def test_operations_of_a_dead_member_fail_for_their_watchers(cluster: Clus
     await nodes[1].operations.stop()
 
 
+async def test_the_silence_before_a_link_breaks_counts(cluster: Cluster) -> None:
+    """After a power cut clients waited for 12 s."""
+    network, nodes, _ = cluster
+    subscription = nodes[0].hub.subscribe()
+    nodes[1].operations.create(kind="task", description="Working", project="default", run=never)
+    await take(subscription, 2)
+    network.lose = 1
+    relay = nodes[0].relay
+    async with asyncio.timeout(60):
+        while relay.origin(2).unanswered < 10:
+            await asyncio.sleep(0.03)
+    assert relay.origin(2).running, "a member that is only slow keeps its operations"
+    relay.silent(2)
+    relay.overdue()
+    assert not relay.origin(2).running
+    assert (await take(subscription, 1))[0]["metadata"]["status"] == "Failure"
+    await nodes[1].operations.stop()
+
+
 async def test_operations_of_a_restarted_member_fail_for_their_watchers(cluster: Cluster) -> None:
     network, nodes, names = cluster
     subscription = nodes[0].hub.subscribe()

@@ -34,6 +34,7 @@ from incus_actors.gateway.access import (
 from incus_actors.gateway.channels import CHANNEL, Channel, ChannelSocket
 from incus_actors.gateway.detour import Detours
 from incus_actors.gateway.handshakes import Connector, Handshakes
+from incus_actors.gateway.silence import give_up_after
 from incus_actors.gateway.spare_connections import Connection, ReadyConnector, SpareConnections
 from incus_actors.gateway.upgrades import Hijacked, cancelled_when_gone, hijack, tunnel
 from incus_actors.tasks import spawn
@@ -41,6 +42,8 @@ from incus_actors.tasks import spawn
 _log = logging.getLogger(__name__)
 
 CONNECT_TIMEOUT_S = 3.0
+SILENT_S = 6.0  #: aiohttp then dials once more for a GET: together less than 10 s
+TUNNEL_SILENT_S = 9.0
 KEEPALIVE_S = 30.0  #: below the keep-alive time of our listeners: a request never meets a closing connection
 NOT_READY = "Server isn't ready yet"  #: docs/rest-api.md 18: forwarding to a dead member
 MOVED = "It has just moved to another cluster member: try again"
@@ -93,15 +96,19 @@ def is_accepted(der: bytes | None, accepted: Collection[str]) -> bool:
 
 
 def keepalive_socket(address: tuple[Any, ...]) -> socket.socket:
-    """Return a TCP socket that notices a silent peer within about 10 s, even while we only wait."""
+    """Return a TCP socket that notices a dead peer."""
     family, kind, protocol, *_ = address
     found = socket.socket(family, kind, protocol)
-    found.setsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE, 1)
-    found.setsockopt(socket.IPPROTO_TCP, socket.TCP_KEEPIDLE, 4)
-    found.setsockopt(socket.IPPROTO_TCP, socket.TCP_KEEPINTVL, 2)
-    found.setsockopt(socket.IPPROTO_TCP, socket.TCP_KEEPCNT, 3)
-    found.setsockopt(socket.IPPROTO_TCP, socket.TCP_USER_TIMEOUT, 10_000)
+    _notice_death(found, SILENT_S)
     return found
+
+
+def _notice_death(connection: socket.socket, silent_s: float) -> None:
+    """Have it end when its peer has been silent for so long, even while we only wait."""
+    connection.setsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE, 1)
+    connection.setsockopt(socket.IPPROTO_TCP, socket.TCP_KEEPIDLE, 1)
+    connection.setsockopt(socket.IPPROTO_TCP, socket.TCP_KEEPINTVL, 1)
+    give_up_after(connection, silent_s)
 
 
 class Forwarder:
@@ -323,9 +330,7 @@ class Forwarder:
         except (OSError, TimeoutError) as error:
             _log.info("upgrade through %s: %s", address, error)
             raise MemberUnreachableError(NOT_READY) from error
-        raw = writer.get_extra_info("socket")
-        raw.setsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE, 1)
-        raw.setsockopt(socket.IPPROTO_TCP, socket.TCP_USER_TIMEOUT, 10_000)
+        _notice_death(writer.get_extra_info("socket"), TUNNEL_SILENT_S)
         return reader, writer
 
     def _check_certificate(self, writer: asyncio.StreamWriter, address: str) -> None:

@@ -17,6 +17,7 @@ from typing import Any, cast
 from aiohttp import web
 from aiohttp.abc import AbstractStreamWriter
 
+from incus_actors.gateway.silence import all_sent
 from incus_actors.tasks import spawn
 
 STARTED = web.RequestKey("started", bool)  #: set once anything was written: no error envelope may follow it
@@ -105,9 +106,10 @@ def switching_protocols(upgrade: str) -> bytes:
 async def pump(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
     """Move bytes until the end or until either side is gone, then close the writer after it is flushed."""
     try:
-        while data := await reader.read(BUFFER_BYTES):
+        while (data := await reader.read(BUFFER_BYTES)) and not writer.is_closing():
             writer.write(data)
             await writer.drain()
+        await all_sent(writer.transport)
     except (ConnectionError, TimeoutError, ssl.SSLError):
         pass  # one side vanished, or speaks on after we have hung up: for a tunnel that is its end
     finally:

@@ -11,7 +11,9 @@ import asyncio
 import contextlib
 import hmac
 import logging
+import math
 import secrets
+import time
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterable
 
 import msgspec
@@ -19,6 +21,7 @@ from aiohttp import WSCloseCode, WSMsgType, hdrs, web
 
 from incus_actors.errors import BadRequestError, ForbiddenError, MemberError
 from incus_actors.gateway.channels import CHANNEL, ChannelSocket
+from incus_actors.gateway.silence import all_sent, is_backed_up
 from incus_actors.memory import untie
 from incus_actors.tasks import spawn
 
@@ -60,14 +63,16 @@ async def accept_websocket(request: web.Request) -> web.WebSocketResponse:
 
 
 @contextlib.asynccontextmanager
-async def keepalive(ws: web.WebSocketResponse) -> AsyncIterator[None]:
-    """Ping with the payload "keepalive" at once and then every KEEPALIVE_S, as long as the block runs."""
+async def keepalive(ws: web.WebSocketResponse, is_idle: Callable[[], bool] = lambda: True) -> AsyncIterator[None]:
+    """Ping with the payload "keepalive" at once and then every KEEPALIVE_S if it `is_idle`, as long as the block runs."""
 
     async def ping() -> None:
         with contextlib.suppress(ConnectionError):
             while not ws.closed:
                 await ws.ping(KEEPALIVE)
                 await asyncio.sleep(KEEPALIVE_S)
+                while not is_idle():  # noqa: ASYNC110 - the next ping is not urgent
+                    await asyncio.sleep(KEEPALIVE_S)
 
     task = spawn(ping(), name="websocket keepalive")
     try:
@@ -85,11 +90,12 @@ class OperationSocket:
         self._request = request
         self._released = asyncio.Event()
         self._reading = False
+        self._quiet_since = -math.inf  #: inf while the data that came last is being worked on
         self._marked = name == CONTROL  # the control socket has no end marker
 
     async def receive(self) -> bytes | str | None:
         """Return the next data frame: bytes (binary), str (text, "" is the end of the stream), None (gone)."""
-        self._reading = True
+        self._reading, self._quiet_since = True, min(self._quiet_since, time.monotonic())
         try:
             message = await self.ws.receive()
         except ConnectionError:  # it has sent a ping and left: the answer to that has nowhere to go
@@ -97,10 +103,15 @@ class OperationSocket:
         finally:
             self._reading = False
         if message.type is WSMsgType.BINARY:
+            self._quiet_since = math.inf
             return bytes(message.data)
         if message.type is WSMsgType.TEXT:
             return str(message.data)
         return None
+
+    def is_idle(self) -> bool:
+        """Return whether nothing is under way. Who has sent all hangs up: a ping or a pong that met that would cost what is still unread."""
+        return time.monotonic() - self._quiet_since > KEEPALIVE_S / 2 and not is_backed_up(self._request.transport)
 
     async def send(self, data: bytes) -> None:
         """Send one binary frame; waits while the peer is slow. Raises ConnectionError when it is gone."""
@@ -128,6 +139,7 @@ class OperationSocket:
         await self._released.wait()
         await self._mark()  # a client waits for the marker even when the operation has failed before any output
         transport = self._request.transport
+        await all_sent(transport)
         if transport is not None and transport.can_write_eof() and not transport.is_closing():
             transport.write_eof()  # the end comes at once; TLS can't say it without closing both ways
         # RuntimeError: it pings, and can't be answered any more
@@ -206,7 +218,7 @@ class SocketSet:
             socket.release()
         else:
             future.set_result(socket)
-        async with keepalive(ws):
+        async with keepalive(ws, socket.is_idle):
             await socket.hold()
         return ws
 
@@ -271,7 +283,7 @@ async def join_stream(
     """Turn `request` into a websocket and join it with a stream until either side leaves."""
     ws = await accept_websocket(request)
     socket = OperationSocket(name, ws, request)
-    async with keepalive(ws):
+    async with keepalive(ws, socket.is_idle):
         ways = {
             spawn(pump_ws_to_stream(socket, writer), name=f"{name} input"),
             spawn(pump_stream_to_ws(reader, socket), name=f"{name} output"),

@@ -20,7 +20,7 @@ from aiohttp import web
 
 from incus_actors.errors import BadRequestError, MemberError
 from incus_actors.rest.context import GATEWAY
-from incus_actors.rest.visitors import VISITORS, Visitors
+from incus_actors.rest.visitors import DEAD_S, VISITORS, Visitors
 from incus_actors.security.tls import BioTLSObject, TrustAnyClientContext
 from incus_actors.tasks import spawn
 
@@ -145,7 +145,7 @@ def _tcp_socket(address: Address) -> socket.socket:
     found.setsockopt(socket.IPPROTO_TCP, socket.TCP_KEEPIDLE, 15)
     found.setsockopt(socket.IPPROTO_TCP, socket.TCP_KEEPINTVL, 5)
     found.setsockopt(socket.IPPROTO_TCP, socket.TCP_KEEPCNT, 3)
-    found.setsockopt(socket.IPPROTO_TCP, socket.TCP_USER_TIMEOUT, 30_000)
+    found.setsockopt(socket.IPPROTO_TCP, socket.TCP_USER_TIMEOUT, int(DEAD_S * 1000))
     found.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
     # whoever connects and says nothing stays with the kernel for a while, and costs no descriptor
     found.setsockopt(socket.IPPROTO_TCP, socket.TCP_DEFER_ACCEPT, DEFER_S)

@@ -30,6 +30,7 @@ from incus_actors.errors import (
 from incus_actors.gateway.access import CALLER, caller_of
 from incus_actors.gateway.channels import CLAIM, Claim
 from incus_actors.gateway.forwarding import MOVED
+from incus_actors.gateway.silence import all_sent
 from incus_actors.gateway.upgrades import STARTED
 from incus_actors.model.caller import Caller
 from incus_actors.model.config_values import is_true
@@ -350,7 +351,10 @@ async def envelope(request: web.Request, handler: Handler) -> web.StreamResponse
                 visit.caller = requestor
                 tenant = "" if requestor.forwarded or not requestor.limited else requestor.fingerprint or ""
                 visitors.recognise(visit, trusted=requestor.trusted or requestor.forwarded, tenant=tenant)
-            return await handler(request)
+            answer = await handler(request)
+            if visit is not None and visit.trusted and not request.keep_alive:  # aiohttp closes it next
+                await all_sent(request.transport)
+            return answer
     except Exception as failure:
         if isinstance(failure, ConnectionResetError):
             raise  # the client left in the middle: nobody is there to read an answer

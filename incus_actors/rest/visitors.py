@@ -22,6 +22,7 @@ from typing import Final
 from aiohttp import web
 from msgspec import Struct, field
 
+from incus_actors.gateway.silence import give_up_after
 from incus_actors.model.caller import Caller
 from incus_actors.rest.pacing import Pace, PacedSocket
 
@@ -30,6 +31,7 @@ _log = logging.getLogger(__name__)
 STRANGERS_MAX: Final = 64  #: connections without a trusted certificate, handshakes under way included
 TENANT_MAX: Final = 512  #: connections with one certificate that is limited to projects
 SILENT_S: Final = 15.0  #: a stranger that has no complete request under way for this long is sent away
+DEAD_S: Final = 30.0  #: a host that has acknowledged nothing for this long has lost its power
 #: asyncio leaves 256 KiB in a cycle of references for each handshake that fails, and a busy daemon collects the old ones
 #: every two minutes (daemon/garbage.py): after so many strangers it is done at once.
 GONE_MAX: Final = 100
@@ -57,6 +59,7 @@ class Visit(Struct, eq=False):
     since: float = field(default_factory=time.monotonic)
     asking: int = 0  #: requests whose headers are complete and whose answer isn't
     trusted: bool = False
+    may_pause: bool = False  #: it was trusted once, and may read as slowly as it likes
     tenant: str = ""  #: fingerprint of a certificate that is limited to projects
     caller: Caller | None = None  #: who asks, with the rights that the present request began with
 
@@ -143,6 +146,9 @@ class Visitors:
         if len(theirs) > self._tenant_max:
             self._tell(f"a client limited to projects has {self._tenant_max} connections: it gets no more")
             self._end(next((one for one in theirs if not one.asking), visit))
+        if trusted and not visit.may_pause:
+            visit.may_pause = True
+            give_up_after(visit.socket, DEAD_S)
         if visit.trusted == trusted:
             return
         visit.trusted = trusted

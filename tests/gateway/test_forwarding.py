@@ -74,6 +74,15 @@ async def raw(request: web.Request) -> web.StreamResponse:
     return Hijacked()
 
 
+async def late(request: web.Request) -> web.StreamResponse:
+    """Begins to read when TLS has given up a connection that is being closed."""
+    reader, writer = hijack(request, switching_protocols("sftp"))
+    await asyncio.sleep(2.5)
+    extras(request)["read"].put_nowait(len(await reader.read()))
+    writer.close()
+    return Hijacked()
+
+
 async def slow(request: web.Request) -> web.StreamResponse:
     extras(request)["arrived"].set()
     try:
@@ -103,6 +112,7 @@ ROUTES = [
     instance("GET", "/blob", blob),
     instance("GET", "/echo", echo),
     instance("GET", "/sftp", raw),
+    instance("GET", "/late", late),
     instance("GET", "/slow", slow),
 ]
 
@@ -130,7 +140,7 @@ async def members(tmp_path: Path) -> AsyncIterator[tuple[TestMember, TestMember]
         shared.add_instance("blue2", 2, "blue")
         for member in found:
             member.gateway.access.refresh()
-            member.consensus.extras.update(arrived=asyncio.Event(), left=asyncio.Event())
+            member.consensus.extras.update(arrived=asyncio.Event(), left=asyncio.Event(), read=asyncio.Queue())
         yield found[0], found[1]
 
 
@@ -306,6 +316,22 @@ async def test_raw_upgrades_are_tunnelled_or_refused(members: tuple[TestMember, 
     assert head.startswith("HTTP/1.1 403 ")
     assert b'"Not this one"' in await reader.read(1000)
     writer.close()
+
+
+async def test_all_arrives_that_a_client_has_sent_before_it_hung_up(members: tuple[TestMember, TestMember]) -> None:
+    """Also what waits in the buffers between the members, for whose sizes there is no rule."""
+    one, two = members
+    sizes = [number << 19 for number in range(1, 11)]
+
+    async def send(size: int) -> int:
+        reader, writer = await asyncio.open_unix_connection(one.directory / "unix.socket")
+        writer.write(b"GET /1.0/instances/c2/late HTTP/1.1\r\nHost: x\r\nConnection: Upgrade\r\nUpgrade: sftp\r\n\r\n")
+        await reader.readuntil(b"\r\n\r\n")
+        writer.write(bytes(size))
+        writer.close()
+        return await two.consensus.extras["read"].get()
+
+    assert sorted(await asyncio.gather(*map(send, sizes))) == sizes
 
 
 async def test_a_dead_member_is_told_in_incus_words(members: tuple[TestMember, TestMember]) -> None:

@@ -6,11 +6,15 @@ import asyncio
 import os
 from asyncio.subprocess import PIPE
 from collections import deque
+from socket import socketpair
+from types import SimpleNamespace
 from typing import Any, cast
 
 import pytest
+from aiohttp import WSMessage, WSMsgType
 
 from incus_actors.errors import MemberError
+from incus_actors.gateway import websockets
 from incus_actors.gateway.websockets import (
     OperationSocket,
     Signal,
@@ -159,3 +163,21 @@ async def test_who_pings_and_leaves_has_left() -> None:
             raise ConnectionResetError("Cannot write to closing transport")
 
     assert await OperationSocket("control", cast(Any, Gone()), cast(Any, None)).receive() is None
+
+
+async def test_no_ping_while_input_waits_or_output_is_unread(monkeypatch: pytest.MonkeyPatch) -> None:
+    """The stock client hangs up when it has sent all: the failure of a ping cost a slow command the rest of its input."""
+    monkeypatch.setattr(websockets, "KEEPALIVE_S", -1)
+    messages = deque([WSMessage(WSMsgType.BINARY, b"x", None), WSMessage(WSMsgType.TEXT, "", None)])
+    ws = SimpleNamespace(receive=lambda: asyncio.sleep(0, messages.popleft()))
+    ours, theirs = socketpair()
+    with ours, theirs:
+        request = SimpleNamespace(transport=SimpleNamespace(get_extra_info=lambda _: ours, is_closing=lambda: False))
+        found = OperationSocket("0", cast(Any, ws), cast(Any, request))
+        assert found.is_idle()
+        await found.receive()
+        assert not found.is_idle()
+        await found.receive()
+        assert found.is_idle()
+        ours.send(b"unread")
+        assert not found.is_idle()

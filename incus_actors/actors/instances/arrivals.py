@@ -203,7 +203,7 @@ class ArrivalsActor(Actor):
         own = host.departures.get(message.departure) if message.member_id == host.member_id() else None
         driver = host.storage[volume.pool.driver]
         clones = isinstance(driver, PathStorage) and driver.caches_images and not volume.is_disk  # ZFS would send it
-        if clones and own is not None and own.stop is None and own.volume.pool.name == volume.pool.name:
+        if clones and isinstance(own, departures.Departure) and own.stop is None and own.volume.pool == volume.pool:
             await storage.ask(CopyVolume(own.volume, sized, own.snapshots), deadline_s=WORK_S)
             return
         async with self._open(message, volume) as chunks:

@@ -129,8 +129,11 @@ async def test_scripts_may_object_to_what_another_member_is_to_do(pair: Any) -> 
     """Nobody asked them: who stood in thought that it had been done where the request came in."""
 
     class Objecting:
-        async def check(self, action: str, _project: str, _caller: Caller) -> None:
-            raise ForbiddenError(f"Not {action}")
+        def has(self, _kind: str) -> bool:
+            return True
+
+        async def check(self, question: dict[str, Any]) -> None:
+            raise ForbiddenError(f"Not {question['action']}")
 
     _second, third = pair
     third.gateway.hooks = Objecting()

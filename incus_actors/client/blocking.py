@@ -16,7 +16,7 @@ from typing import Any, Literal, TypeVar
 from incus_actors.client import cluster as asynchronous
 from incus_actors.client import link
 from incus_actors.client.cluster import AT_ONCE, Progress
-from incus_actors.client.commands import Result
+from incus_actors.client.commands import Result, Sink
 from incus_actors.client.hooks import Kind
 from incus_actors.client.names import Api
 from incus_actors.client.transactions import Transaction
@@ -120,10 +120,20 @@ class Instance:
         user: int = 0,
         group: int = 0,
         deadline_s: float | None = None,
+        stdout: Sink = None,
+        stderr: Sink = None,
     ) -> Result:
-        """Run a command and return how it ended."""
+        """Run a command and return how it ended; `stdout` and `stderr` are called on another thread."""
         work = self._found.exec(
-            command, stdin=stdin, environment=environment, cwd=cwd, user=user, group=group, deadline_s=deadline_s
+            command,
+            stdin=stdin,
+            environment=environment,
+            cwd=cwd,
+            user=user,
+            group=group,
+            deadline_s=deadline_s,
+            stdout=stdout,
+            stderr=stderr,
         )
         return self._run(work)
 

@@ -17,7 +17,7 @@ from typing import Any, Final, Literal
 import msgspec
 
 from incus_actors.client.answers import opened
-from incus_actors.client.commands import Result, execute
+from incus_actors.client.commands import Result, Sink, execute
 from incus_actors.client.errors import OperationFailedError, RefusedError, ScriptError
 from incus_actors.client.files import body_of, received
 from incus_actors.client.hooks import Answer, Kind, serve
@@ -65,11 +65,14 @@ class Instance(msgspec.Struct, frozen=True):
         user: int = 0,
         group: int = 0,
         deadline_s: float | None = None,
+        stdout: Sink = None,
+        stderr: Sink = None,
     ) -> Result:
-        """Run a command and return how it ended, whatever its exit status. After `deadline_s` it is killed, and OperationFailedError raised."""
+        """Run a command and return how it ended, whatever its exit status. After `deadline_s` it is killed, and OperationFailedError raised.
+        `stdout` and `stderr` get what it writes as it comes, in place of the Result."""
         body = {"environment": dict(environment or {}), "cwd": cwd, "user": user, "group": group}
         async with _within(deadline_s, command[0]):
-            return await execute(self.cluster, self.project, self.name, list(command), stdin, body)
+            return await execute(self.cluster, self.project, self.name, command, stdin, body, (stdout, stderr))
 
     async def start(self) -> None:
         """Start it."""
@@ -381,7 +384,7 @@ class Cluster:
         """Be asked before something happens, until this is cancelled or the hook is taken away.
 
         "place": where shall this instance go? `answer` gets its name, project and the `candidates`, and returns one of these. "may": may
-        this happen? It gets the action, such as "DELETE /1.0/instances/web-1", the project and the caller, and returns True, False, or why
+        this happen? It gets the action, such as "DELETE /1.0/instances/web-1", project, query, body and caller, and returns True, False, or why
         not. "gone": a server is gone, what first? It gets the `member` and its protected `instances` as "project/name", and returns those
         that shall run elsewhere before the others. None leaves it to the cluster; so does no answer within the deadline, unless `otherwise` is "refuse". What this script
         itself does is not asked for.

@@ -7,7 +7,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
-from collections.abc import Awaitable, Callable
+from collections.abc import Awaitable, Callable, Sequence
 from contextlib import AbstractAsyncContextManager
 from functools import partial
 from typing import TYPE_CHECKING, Any
@@ -22,6 +22,7 @@ if TYPE_CHECKING:
     from incus_actors.client.link import Talk
 
 _JOINED = "joined"  #: the one stream of a command without input (docs/rest-api.md 9)
+Sink = Callable[[bytes], object] | None  #: gets what a command writes, as it comes
 _Pump = Callable[["Talk"], Awaitable[None]]
 
 
@@ -52,16 +53,19 @@ class Result(Struct, frozen=True):
 class _Command:
     """One that a member has begun, and its streams. `problems` are theirs: raised once, by who waits for the command."""
 
-    def __init__(self, cluster: Cluster, operation: dict[str, Any], name: str, stdin: bytes) -> None:
-        self.problems: list[ScriptError] = []
+    def __init__(
+        self, cluster: Cluster, operation: dict[str, Any], name: str, stdin: bytes, sinks: Sequence[Sink]
+    ) -> None:
+        self.problems: list[Exception] = []
         self._cluster, self._operation = cluster, operation
         self.written = {1: bytearray(), 2: bytearray()}  #: stdout and stderr
+        self._keep = {number: sinks[number - 1] or kept.extend for number, kept in self.written.items()}
         self._held = []
         pumps: dict[str, _Pump] = {_JOINED: partial(_read, self._numbered)}
         if _JOINED not in operation["metadata"]["fds"]:
             self._held.append(spawn(self._hold(), name=f"hold on a command in {name}"))
             pumps = {"0": partial(_write, stdin)}
-            pumps |= {str(number): partial(_read, kept.extend) for number, kept in self.written.items()}
+            pumps |= {str(number): partial(_read, keep) for number, keep in self._keep.items()}
         self.streams = [spawn(self._whole(fd, pump), name=f"{fd} of a command in {name}") for fd, pump in pumps.items()]
         self.ended = spawn(self._end(), name=f"end of a command in {name}")
 
@@ -75,13 +79,13 @@ class _Command:
         return self._cluster.talk("operations.websocket.get", query=query, id=self._operation["id"])
 
     def _numbered(self, piece: bytes) -> None:
-        self.written[piece[0]] += piece[1:]
+        self._keep[piece[0]](piece[1:])
 
     async def _whole(self, fd: str, pump: _Pump) -> None:
         try:
             async with self._talk(fd) as talk:
                 await pump(talk)
-        except ScriptError as problem:
+        except Exception as problem:  # also of who gets the output
             self.problems.append(problem)
             for other in self.streams:
                 other.cancel()
@@ -109,7 +113,7 @@ async def _write(stdin: bytes, talk: Talk) -> None:
         pass
 
 
-async def _read(keep: Callable[[bytes], None], talk: Talk) -> None:
+async def _read(keep: Callable[[bytes], object], talk: Talk) -> None:
     while isinstance(piece := await talk.receive(), bytes):
         keep(piece)
     if piece is None:
@@ -117,15 +121,23 @@ async def _read(keep: Callable[[bytes], None], talk: Talk) -> None:
 
 
 async def execute(
-    cluster: Cluster, project: str, name: str, command: list[str], stdin: bytes, more: dict[str, Any]
+    cluster: Cluster,
+    project: str,
+    name: str,
+    command: Sequence[str],
+    stdin: bytes,
+    more: dict[str, Any],
+    sinks: Sequence[Sink],
 ) -> Result:
     """Run a command in an instance; who no longer waits for it ends it. Raises RefusedError, OperationFailedError,
-    DisconnectedError."""
-    body = {"command": command, "wait-for-websocket": True, "interactive": False, **more}
+    DisconnectedError, TypeError, and what one of `sinks` raises."""
+    if isinstance(command, str):
+        raise TypeError(f'a command is a list of words, such as ["sh", "-c", {command!r}]')
+    body = {"command": list(command), "wait-for-websocket": True, "interactive": False, **more}
     # Input needs a stream of its own: behind some that the command doesn't read, the member would not see that we have left
     query = {} if stdin else {_JOINED: "true"}
     operation = await cluster.call("instances.exec", body, project=project, query=query, wait=False, name=name)
-    begun = _Command(cluster, operation, name, stdin)
+    begun = _Command(cluster, operation, name, stdin, sinks)
     try:
         await asyncio.wait(begun.streams)
         if begun.problems and not isinstance(begun.problems[0], RefusedError):
@@ -135,8 +147,6 @@ async def execute(
             raise last
         if begun.problems:
             raise OperationFailedError(last["err"], last) if last.get("err") else begun.problems[0]
-        for task in begun.streams:
-            task.result()
     finally:
         begun.close()
     code = (last.get("metadata") or {}).get("return")

@@ -95,14 +95,19 @@ class Talk(msgspec.Struct, eq=False):
 
 class Link:
     """`addresses` are what ZeroMQ connects to: "ipc:///var/lib/incus-actors/scripting.socket", or "tcp://10.0.0.1:8444" with
-    a `key`. The first one that answers is used; when it is lost, the next one."""
+    a `key`. The first one that answers is used; when it is lost, the next one. Raises ValueError for others."""
 
     def __init__(self, addresses: Sequence[str], key: Key | None = None, *, patience_s: float = PATIENCE_S) -> None:
+        for address in addresses:
+            if not address.startswith(("ipc://", "tcp://")):
+                raise ValueError(f"not an address: {address}; it is tcp://HOST:PORT or ipc:///PATH")
+            if key is None and address.startswith("tcp://"):
+                raise ValueError(f"{address} needs a key: it is printed by `incus-actors trust add-key`")
         self.addresses = list(addresses)
         self.member = ""
         self.server_version = ""
         self._key = key
-        self._patience_s = patience_s
+        self.patience_s = patience_s
         self._context: zmq.Context[zmq.Socket[bytes]] | None = None
         self._line: Line | None = None
         self._at = 0
@@ -129,7 +134,8 @@ class Link:
                 await self._welcome.wait()
         except TimeoutError:
             asked = ", ".join(self.addresses)
-            reason = f"No member answers on {asked}: is the daemon running, and may you open it?"
+            door = "is the key one of this cluster" if asked.startswith("tcp:") else "may you open it"
+            reason = f"No member answers on {asked}: is the daemon running, and {door}?"
             self._closed = self._closed or (f"{asked}: {self._problem}" if self._problem else reason)
         if self._closed:
             reason = self._closed
@@ -261,8 +267,8 @@ class Link:
         now = time.monotonic()
         if self._closed or self._context is None:
             return
-        if now - self._heard_at > self._patience_s:
-            reason = self._problem or f"hasn't answered for {self._patience_s:.0f} seconds"
+        if now - self._heard_at > self.patience_s:
+            reason = self._problem or f"hasn't answered for {self.patience_s:.0f} seconds"
             self._end(f"{self.member or ', '.join(self.addresses)} {reason}")
         elif not self._welcome.is_set():
             if now - self._begun_at >= TRY_S:

@@ -43,3 +43,11 @@ def test_every_method_takes_the_same(there: type, here: type) -> None:
 
 def test_both_are_opened_alike() -> None:
     assert parameters(blocking.connect) == parameters(cluster.connect)
+
+
+@pytest.mark.parametrize(
+    ("address", "why"), [("10.0.0.1:8444", "not an address"), ("tcp://10.0.0.1:8444", "needs a key")]
+)
+def test_what_can_never_connect_is_told_at_once(address: str, why: str) -> None:
+    with pytest.raises(ValueError, match=why):
+        blocking.connect(address)

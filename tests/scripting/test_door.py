@@ -46,6 +46,13 @@ async def test_launch_exec_files_and_delete(member, c):
     payload = os.urandom(3_000_000)
     result = await web.exec(["/bin/sh", "-c", "cat; echo err >&2; exit 3"], stdin=payload)
     assert (result.exit_status, result.output == payload, result.stderr) == (3, True, "err\n")
+    pieces: list[bytes] = []
+    result = await web.exec(["/bin/sh", "-c", "echo out; echo err >&2"], stdout=pieces.append)
+    assert (b"".join(pieces), result.stdout, result.stderr) == (b"out\n", "", "err\n")
+    with pytest.raises(ZeroDivisionError):  # it has come while the command ran
+        await web.exec(["/bin/sh", "-c", "echo out; exec sleep 1000"], stdout=lambda _piece: 1 / 0)
+    with pytest.raises(TypeError, match="list of words"):
+        await web.exec("uptime")
     result = await web.exec(
         ["/bin/sh", "-c", "cat; head -c 3000000 /dev/zero; echo err >&2; echo; exit 4"]
     )  # one stream

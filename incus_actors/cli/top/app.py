@@ -24,7 +24,19 @@ from textual.screen import ModalScreen
 from textual.widgets import DataTable, Footer, Input, Static
 
 from incus_actors.cli.output import printable
-from incus_actors.cli.top.model import RUNNING, Facts, InstanceRow, MemberRow, Screen, View, command, human, screen
+from incus_actors.cli.top.model import (
+    RUNNING,
+    Facts,
+    InstanceRow,
+    MemberRow,
+    Screen,
+    View,
+    command,
+    console,
+    ended,
+    human,
+    screen,
+)
 from incus_actors.cli.top.source import Source
 from incus_actors.client import ScriptError
 
@@ -35,6 +47,10 @@ QUIET: Final = "nothing since this was started"
 
 _ORDER_NAMES: Final = {"cpu": "CPU"}
 _MEMBERS: Final = ("SERVER", "STATUS", "ROLE", "LOAD", "MEMORY", "BEHIND", "LEASES", "INSTANCES", "IF IT DIED NOW")
+#: Below so many columns these give way to the last one, and below so many lines the panels to the instances
+WIDE: Final = 110
+HIGH: Final = 30
+_LESSER: Final = ("BEHIND", "LEASES", "INSTANCES")
 _INSTANCES: Final = ("NAME", "STATUS", "SERVER", "CPU", "MEMORY", "DISK", "IN/S", "OUT/S", "PROCESSES", "ADDRESS")
 
 
@@ -43,9 +59,14 @@ class More(ModalScreen[None]):
 
     BINDINGS: ClassVar[list[BindingType]] = [Binding("escape,q,enter", "dismiss", "Back")]
 
-    def __init__(self, title: str, text: str) -> None:
+    def __init__(self, title: str, text: str, *, from_end: bool = False) -> None:
         super().__init__()
-        self._title, self._text = title, text
+        self._title, self._text, self._from_end = title, text, from_end
+
+    def on_mount(self) -> None:
+        """Of a log the last lines matter."""
+        if self._from_end:
+            self.query_one("#more").scroll_end(animate=False)
 
     def compose(self) -> ComposeResult:
         """Make the one box."""
@@ -60,11 +81,12 @@ class Top(App[None]):
 
     TITLE = "incus-actors top"
     ENABLE_COMMAND_PALETTE = False
+    VERTICAL_BREAKPOINTS = [(0, "tiny"), (20, "low"), (HIGH, "high")]  # noqa: RUF012  # textual's
     CSS = """
     Screen { background: $background; }
     #headline { height: 1; padding: 0 2; color: $text; }
     #headline.trouble { background: $error-darken-2; text-style: bold; }
-    DataTable { background: $background; scrollbar-size-vertical: 1; }
+    DataTable { background: $background; scrollbar-size: 0 1; }
     DataTable > .datatable--header { background: $background; color: $text-muted; text-style: none; }
     DataTable > .datatable--cursor { background: $primary-darken-2; color: $text; text-style: bold; }
     #members, #instances, .panel { border: round $surface-lighten-2; border-title-color: $text-muted; padding: 0 1; }
@@ -72,7 +94,11 @@ class Top(App[None]):
     #instances { height: 1fr; min-height: 6; }
     #instances:focus { border: round $primary; }
     #below { height: 9; }
+    .low #below { height: 5; }
+    .tiny #below { display: none; }
+    .tiny #instances { min-height: 4; }
     .panel { width: 1fr; height: 100%; color: $text-muted; text-wrap: nowrap; text-overflow: ellipsis; }
+    #warnings { text-wrap: wrap; }
     #warnings.some { color: $warning; }
     #filter { display: none; height: 1; border: none; padding: 0 1; }
     #command { height: 1; padding: 0 2; color: $text-muted; }
@@ -124,7 +150,6 @@ class Top(App[None]):
 
     def on_mount(self) -> None:
         """Begin to look."""
-        self.query_one("#members", DataTable).add_columns(*_MEMBERS)
         table = self.query_one("#instances", DataTable)
         table.add_columns(*_INSTANCES)
         table.focus()
@@ -132,10 +157,13 @@ class Top(App[None]):
         self.run_worker(self._listen(), name="listen")
 
     async def _look(self) -> None:
+        over: dict[str, str] = {}
         while True:
             begin = time.monotonic()
             self._facts = [*self._facts[-1:], await self._source.look()]
+            over, before = ended(self._facts[-1]), over
             try:
+                self._tell_news(*(line for id_, line in over.items() if id_ not in before))
                 self.paint()
             except NoMatches:  # the screen is on its way out, one widget after the other
                 return
@@ -145,11 +173,14 @@ class Top(App[None]):
         while True:
             try:
                 async for line in self._source.news():
-                    self._news.append(line)
-                    self._show_lines("news", list(self._news)[::-1], QUIET)
+                    self._tell_news(line)
             except ScriptError as problem:
-                self._news.append(f"changes can't be followed: {problem}")
+                self._tell_news(f"changes can't be followed: {problem}")
                 await asyncio.sleep(5 * EVERY_S)
+
+    def _tell_news(self, *lines: str) -> None:
+        self._news.extend(lines)
+        self._show_lines("news", list(self._news)[::-1], QUIET)
 
     # -- painting -----------------------------------------------------------------------------------------------------
 
@@ -163,9 +194,10 @@ class Top(App[None]):
         headline.update(Text.assemble(("● ", "green" if found.healthy else "white"), found.headline))
         headline.set_class(not found.healthy, "trouble")
         members = self.query_one("#members", DataTable)
-        members.clear()
-        for member in found.members:
-            members.add_row(*_member_cells(member))
+        shown = [at for at, name in enumerate(_MEMBERS) if self.size.width >= WIDE or name not in _LESSER]
+        members.clear(columns=True).add_columns(*(_MEMBERS[at] for at in shown))
+        for cells in map(_member_cells, found.members):
+            members.add_row(*(cells[at] for at in shown))
         self._paint_instances(found)
         self._show_lines("operations", found.operations, "nothing")
         self._show_lines("warnings", found.warnings, "none")
@@ -173,7 +205,7 @@ class Top(App[None]):
 
     def _paint_instances(self, found: Screen) -> None:
         table = self.query_one("#instances", DataTable)
-        chosen, top = self._chosen(), table.scroll_offset.y
+        chosen, (left, top) = self._chosen(), table.scroll_offset
         table.clear()
         self._rows = {row.key: row for row in found.instances}
         several = len({row.project for row in found.instances}) > 1
@@ -184,10 +216,10 @@ class Top(App[None]):
         table.border_title = " ".join(words)
         if chosen is not None and chosen.key in self._rows:
             table.move_cursor(row=table.get_row_index(chosen.key), scroll=False)
-            table.scroll_to(y=top, animate=False)
+            table.scroll_to(left, top, animate=False)
 
     def _show_lines(self, panel: str, lines: list[str], nothing: str) -> None:
-        text = Text("\n".join(lines[:7]) if lines else nothing, no_wrap=True, overflow="ellipsis")
+        text = Text("\n".join(lines[:7]) if lines else nothing)
         for found in self.query(f"#{panel}").results(Static):
             found.update(text)
 
@@ -265,9 +297,8 @@ class Top(App[None]):
             self._complain(problem)
             return
         title = " ".join(command(action, row))
-        self.push_screen(
-            More(title, found.decode("utf-8", "replace") if isinstance(found, bytes) else _readable(found))
-        )
+        is_log = isinstance(found, bytes)
+        self.push_screen(More(title, console(found) if is_log else _readable(found), from_end=is_log))
 
     def _complain(self, problem: ScriptError) -> None:
         """Show what the daemon says: its words may be a tenant's, and "[…]" in them means nothing."""

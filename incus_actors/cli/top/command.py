@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import asyncio
 import importlib.util
+import math
 import os
 import sys
 
@@ -41,6 +42,7 @@ async def _show(address: str, key: str) -> None:
 
     try:
         async with connect(address, key=key) as cluster:
+            cluster.link.patience_s = math.inf  # it is left open for days, and shows a server again that was away
             await Top(ClusterSource(cluster), _reach(address)).run_async()
     except (DisconnectedError, ValueError) as problem:
         raise click.ClickException(str(problem)) from None

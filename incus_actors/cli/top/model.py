@@ -5,8 +5,9 @@ Owns every number and every word on the screen. source.py looks, app.py paints; 
 
 from __future__ import annotations
 
+import re
 from collections.abc import Callable, Iterable, Mapping, Sequence
-from datetime import datetime
+from datetime import UTC, datetime
 from typing import Any, Final
 
 from msgspec import Struct, field
@@ -16,6 +17,7 @@ from incus_actors.client import Change
 
 RUNNING: Final = "Running"
 SILENT: Final = "Silent"  #: a member that nobody hears, and that doesn't count as offline yet
+_COLOURS_AND_RETURNS: Final = re.compile(r"\x1b\[[0-?]*[ -/]*[@-~]|\r")
 _UNITS: Final = ("B", "K", "M", "G", "T", "P")
 
 
@@ -241,12 +243,40 @@ def _matches(row: InstanceRow, view: View) -> bool:
 # -- the rest ---------------------------------------------------------------------------------------------------------
 
 
+def _progress(one: Mapping[str, Any]) -> str:
+    return next((str(v) for k, v in (one.get("metadata") or {}).items() if k.endswith("_progress")), "")
+
+
 def _operation(one: Mapping[str, Any]) -> str:
     about = [
         url.partition("?")[0].rpartition("/")[2] for urls in (one.get("resources") or {}).values() for url in urls or ()
     ]
-    progress = next((str(v) for k, v in (one.get("metadata") or {}).items() if k.endswith("_progress")), "")
-    return "  ".join(filter(None, (str(one["description"]), ", ".join(about), str(one.get("location", "")), progress)))
+    return "  ".join(filter(None, (str(one["description"]), ", ".join(about), str(one.get("location", "")))))
+
+
+def _under_way(one: Mapping[str, Any]) -> str:
+    """How far it is has a line of its own: behind the rest there was no room for it."""
+    return printable("\n  ".join(filter(None, (_operation(one), _progress(one)))))
+
+
+def ended(now: Facts) -> dict[str, str]:
+    """Return a line for each task that has just ended, by id: a restart, or what has failed, changes nothing that could be told."""
+    return {
+        one["id"]: printable(
+            f"{_clock(datetime.fromisoformat(one['updated_at']))}  {_operation(one)}  {one['err'] or 'done'}"
+        )
+        for one in now.operations
+        if one.get("class") == "task" and one.get("status") in ("Success", "Failure")
+    }
+
+
+def _clock(moment: datetime) -> str:
+    return moment.astimezone().strftime("%H:%M:%S")
+
+
+def console(written: bytes) -> str:
+    """Return what a console has shown, without its colours and returns."""
+    return _COLOURS_AND_RETURNS.sub("", written.decode("utf-8", "replace")) or "nothing was written"
 
 
 def screen(now: Facts, before: Facts | None, view: View) -> Screen:
@@ -269,14 +299,17 @@ def screen(now: Facts, before: Facts | None, view: View) -> Screen:
         members,
         shown,
         len(every) - len(shown),
-        [printable(_operation(one)) for one in live if one.get("class") != "token"],
+        [_under_way(one) for one in live if one.get("class") != "token"],
         [printable(f"{one['type']}: {one['last_message']}") for one in active],
     )
 
 
 def told(change: Change) -> str:
     """Return a change in one line: "12:01:03  instances/web-1  limits.memory 1GiB → 2GiB"."""
-    when = datetime.fromtimestamp(change.time_ms / 1000).astimezone().strftime("%H:%M:%S")
+    when = _clock(datetime.fromtimestamp(change.time_ms / 1000, UTC))
+    if change.path.startswith("warnings/"):  # its name says nothing
+        message = (change.after or {}).get("last_message")
+        return printable(f"{when}  {message}") if message else ""
     if change.before is None or change.after is None:
         return f"{when}  {change.path}  {'made' if change.before is None else 'removed'}"
     fields = [name for name in (change.after | change.before) if not name.startswith("config.volatile.")]

@@ -56,7 +56,7 @@ class ClusterSource:
             except (ScriptError, TimeoutError) as problem:
                 if not isinstance(problem, RefusedError) or problem.status >= _TROUBLE:
                     problems.append(
-                        str(problem) or f"{call}: no answer"
+                        str(problem) or f"{self._cluster.member} doesn't answer: this is how it was"
                     )  # else this server isn't clustered, or it is a secret
                 return before
 

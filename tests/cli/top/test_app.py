@@ -88,6 +88,16 @@ async def test_keys_filter_look_and_act() -> None:
         assert "made" in str(app.query_one("#news", Static).render())
 
 
+async def test_a_terminal_of_80_by_24_has_room_for_what_matters() -> None:
+    app = Top(Cluster())
+    async with app.run_test(size=(80, 24)) as pilot:
+        table = await ready(pilot)
+        await pilot.pause()
+        assert table.max_scroll_y == 0
+        assert "BEHIND" not in [str(column.label) for column in app.query_one("#members", DataTable).columns.values()]
+        assert app.query_one("#command").region.y == 22
+
+
 async def test_what_a_tenant_calls_a_device_is_only_a_name() -> None:
     """It ended the program of who started the instance, or was something to click on."""
     words = 'Failed to start device "[/x][@click=app.quit]here"'

@@ -6,7 +6,7 @@ from typing import Any
 
 import pytest
 
-from incus_actors.cli.top.model import Facts, View, command, human, screen, told
+from incus_actors.cli.top.model import Facts, View, command, console, ended, human, screen, told
 from incus_actors.client import Change
 
 GIB = 1 << 30
@@ -122,7 +122,17 @@ def test_what_is_under_way_and_what_is_wrong() -> None:
     }
     warning = {"status": "new", "type": "Offline cluster member", "last_message": "m3 is silent"}
     found = screen(facts(operations=[operation, {**operation, "status": "Success"}], warnings=[warning]), None, View())
-    assert found.operations == ["Creating instance  web  m2  Unpack: 40%"]
+    assert found.operations == ["Creating instance  web  m2\n  Unpack: 40%"]
+    failed = {
+        **operation,
+        "id": "1",
+        "status": "Failure",
+        "err": "No space",
+        "updated_at": "2026-01-01T12:00:00.123456789Z",
+    }
+    assert [line[8:] for line in ended(facts(operations=[operation, failed])).values()] == [
+        "  Creating instance  web  m2  No space"
+    ]
     assert found.warnings == ["Offline cluster member: m3 is silent"]
 
 
@@ -132,6 +142,10 @@ def test_changes_and_commands_in_words() -> None:
     assert told(Change("change", 1, "instances/web", "default", 0, {"name": "web"}, None)).endswith("removed")
     stopped = {"config.volatile.last_state.power": "STOPPED", "config.volatile.last_state.ready": "false"}
     assert told(Change("change", 1, "instances/web", "default", 0, {}, stopped)).endswith("  instances/web  stopped")
+    assert told(Change("change", 1, "warnings/f1", None, 0, None, {"last_message": "m1 is gone"})).endswith(
+        "  m1 is gone"
+    )
+    assert console(b"[\x1b[0;32m  OK  \x1b[0m] Started\r\r\n") == "[  OK  ] Started\n"
     row = screen(facts(), None, View()).instances[0]
     assert command("shell", row) == ["incus", "exec", row.name, "--", "sh", "-l"]
     assert command("switch", row)[1] == "stop"

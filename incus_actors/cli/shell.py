@@ -8,6 +8,7 @@ from __future__ import annotations
 import asyncio
 import code
 import importlib.util
+import re
 import sys
 from typing import Any
 
@@ -18,6 +19,8 @@ from incus_actors.client import DisconnectedError, ScriptError, blocking
 
 _BANNER = """c is the cluster, through {member}: c.instances(), c.launch("debian/12", "web-1"), c.call("profiles.list")
 web = c.instance("web-1"); web.exec(["uptime"]).stdout      names() tells all that c.call takes"""
+
+_IN_QUOTES = re.compile(r"""(call\(|instances?\(|exec\(|name=)["']([\w.-]*)$""")
 
 
 class _Prompt(code.InteractiveConsole):
@@ -53,20 +56,42 @@ def _run(cluster: Any, real: blocking.Cluster) -> None:
     names = {"c": cluster, "names": real.names, "asyncio": asyncio}
     banner = _BANNER.format(member=real.member)
     if importlib.util.find_spec("IPython") is not None and sys.stdin.isatty():
-        import IPython
+        from IPython.terminal.ipapp import TerminalIPythonApp
 
         print(banner)  # IPython has none of its own to set here
-        IPython.start_ipython(argv=["--no-banner", "--InteractiveShell.xmode=Minimal"], user_ns=names)
+        app = TerminalIPythonApp.instance(user_ns=names)
+        app.initialize(["--no-banner", "--InteractiveShell.xmode=Minimal"])
+        app.shell.set_hook("complete_command", lambda _shell, event: _named(real, event.text_until_cursor), re_key=".*")
+        app.start()
         return
     if sys.stdin.isatty():
-        _complete(names)
+        _complete(names, real)
     _Prompt(names).interact(banner if sys.stdin.isatty() else "", exitmsg="")
 
 
-def _complete(names: dict[str, Any]) -> None:
+def _named(cluster: blocking.Cluster, typed: str) -> list[str]:
+    """Return the calls or instances that the text in quotes at the end of what is `typed` may become."""
+    found = _IN_QUOTES.search(typed)
+    if found is None:
+        return []
+    try:
+        known = list(cluster.names()) if found[1] == "call(" else [one.name for one in cluster.instances()]
+    except ScriptError:  # the call itself will say why
+        return []
+    return [name for name in known if name.startswith(found[2])]
+
+
+def _complete(names: dict[str, Any], cluster: blocking.Cluster) -> None:
     """Tab completes names, as in Python's own prompt."""
     import readline
     import rlcompleter
 
-    readline.set_completer(rlcompleter.Completer(names).complete)
+    python = rlcompleter.Completer(names)
+
+    def complete(word: str, number: int) -> str | None:
+        found = _named(cluster, readline.get_line_buffer()[: readline.get_endidx()])
+        return [*found, None][number] if found else python.complete(word, number)
+
+    readline.set_completer_delims(readline.get_completer_delims().replace("-", ""))
+    readline.set_completer(complete)
     readline.parse_and_bind("tab: complete")

@@ -29,7 +29,9 @@ async def test_a_recorded_session_runs_again(tmp_path):
                 c = recorder.cluster
                 web = c.launch("tiny", "web-1")
                 assert repr(c.instances()) == "[<web-1: Running>]"
-                web.configure({"user.a": "1"})
+                c.instances()[0].configure({"user.a": "1"})
+                c.launch("tiny", "c", start=False, progress=print).delete()
+                c.exec("web-*", ["/bin/false"])  # nobody asks for its answers
                 with pytest.raises(Exception, match="Instance not found"):
                     c.instance("nobody")
                 c.api.instances.snapshots.create({"name": "before"}, name="web-1")
@@ -45,7 +47,9 @@ async def test_a_recorded_session_runs_again(tmp_path):
         assert script.splitlines()[2:] == [
             f"with connect({member.address!r}) as c:",
             "    web_1 = c.launch('tiny', 'web-1')",
-            "    web_1.configure({'user.a': '1'})",
+            "    c.instance('web-1').configure({'user.a': '1'})",
+            "    c_ = c.launch('tiny', 'c', start=False)",
+            "    c_.delete()",
             "    c.api.instances.snapshots.create({'name': 'before'}, name='web-1')",
             "    for instance, result in c.exec('web-*', ['/bin/echo', 'hi']):",
             "        print(instance.name, result)",
@@ -74,6 +78,9 @@ async def test_a_prompt_in_a_terminal(tmp_path):
             shell.expect(r"'Stopped'\s+>>> ")
             shell.send("c.inst\t")
             shell.expect("ance")  # the Tab key completes names
+            shell.sendcontrol("u")
+            shell.send("c.instance('w\t")
+            shell.expect("eb")
             shell.sendcontrol("u")
             shell.sendline("c.instance('nobody')")
             shell.expect("RefusedError: .*Instance not found\\s+>>> ")

@@ -76,6 +76,12 @@ class More(ModalScreen[None]):
             yield Static(Text(printable(self._text)))
 
 
+class Instances(DataTable[Any]):
+    """The table's own Enter would hide that key from the last line."""
+
+    BINDINGS: ClassVar[list[BindingType]] = [Binding("enter", "select_cursor", "Details")]
+
+
 class Top(App[None]):
     """`source` looks at the cluster. `reach` is the environment with which `incus` reaches the same one, None if it may not."""
 
@@ -106,7 +112,6 @@ class Top(App[None]):
     """
     BINDINGS: ClassVar[list[BindingType]] = [
         Binding("slash", "filter", "Filter", priority=True),  # before what is typed behind it goes anywhere
-        Binding("enter", "details", "Details", priority=False),
         Binding("l", "log", "Log"),
         Binding("s", "shell", "Shell"),
         Binding("t", "switch", "Start/stop"),
@@ -136,7 +141,7 @@ class Top(App[None]):
         members: DataTable[Any] = DataTable(id="members", cursor_type="none", zebra_stripes=False)
         members.border_title = "Servers"
         yield members
-        instances: DataTable[Any] = DataTable(id="instances", cursor_type="row")
+        instances = Instances(id="instances", cursor_type="row")
         instances.border_title = "Instances"
         yield instances
         yield Input(placeholder="words that must be there: a name, a server, running …", id="filter")

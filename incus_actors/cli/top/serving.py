@@ -20,6 +20,8 @@ from textual_serve.server import Server
 
 #: textual's page asks Google for a font: whoever answers that could see and change what is here, and without the internet it waits for it
 _ONLY_OURS: Final = "default-src 'self' data: blob:; script-src 'self' 'unsafe-inline'; style-src 'self' 'unsafe-inline'; frame-ancestors 'none'"
+#: Or no key does anything before the first click
+_FOCUS: Final = '<script>setInterval(() => document.querySelector(".xterm-helper-textarea")?.focus(), 500)</script>'
 
 
 class GuardedServer(Server):
@@ -74,6 +76,8 @@ class GuardedServer(Server):
         """Answer with the page; what it loads has the name by which it was asked for itself."""
         self.public_url = f"http://{request.host}"
         answer = await super().handle_index(request)
+        assert isinstance(answer, web.Response)
+        answer.text = (answer.text or "").replace("</body>", f"{_FOCUS}</body>")
         answer.headers["Referrer-Policy"] = "no-referrer"
         answer.headers["Content-Security-Policy"] = _ONLY_OURS
         return answer

@@ -32,6 +32,7 @@ async def test_the_page_leads_to_its_websocket(served: tuple[Any, str, str]) -> 
     assert page.status == 200
     assert f'data-session-websocket-url="ws://{host}/{secret}/ws"' in await page.text()
     assert "default-src 'self'" in page.headers["Content-Security-Policy"]  # it asks for a font of Google's
+    assert ".focus()" in await page.text()
     script = await browser.get(f"/{secret}/static/js/textual.js")
     assert script.status == 200
     async with browser.ws_connect(f"/{secret}/ws?width=80&height=24", headers={"Origin": f"http://{host}"}) as screen:

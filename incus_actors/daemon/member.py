@@ -193,6 +193,8 @@ class MemberDaemon:
             access=parts.access,
             daemon=parts.daemon,
         )
+        lanes, scripts = parts.gateway.lane_counters, self._door.counters
+        parts.gateway.lane_counters = lambda: {**lanes(), "scripting": dict(scripts)}
         await self._reload()
         await listeners.open_unix(self._settings.unix_socket, group=self._settings.group, passed=passed.get("unix"))
         self._door.open(self._settings.directory, self._settings.unix_socket)

@@ -11,7 +11,6 @@ import logging
 import os
 import secrets
 import time
-from collections import Counter
 from collections.abc import Callable, Collection
 from pathlib import Path
 from typing import Final
@@ -114,7 +113,8 @@ class Door:
         self._local: _Opened | None = None
         self._network: _Network | None = None
         self._path: Path | None = None
-        self.counters: Counter[str] = Counter()
+        self._tally = Tally(_DOMAIN, _log)
+        self.counters = self._tally.counts  #: of who was refused or cut off
 
     def open(self, directory: Path, beside: Path) -> None:
         """Listen in `directory`, for the group that the socket `beside` is open to. Raises MemberError, OSError."""
@@ -157,6 +157,7 @@ class Door:
                 keys,
                 lambda context: Port(context, self._house, keys, self._welcome, self.counters),
                 self._cut_off,
+                self._tally,
             )
             _log.info("listening for scripts on %s", address)
 
@@ -222,11 +223,12 @@ class _Network(_Opened):
         keys: TrustedKeys,
         port: Callable[[zmq.Context[zmq.Socket[bytes]]], Port],
         cut_off: Callable[[str], None],
+        tally: Tally,
     ) -> None:
         super().__init__(port)
         self._at = (address, secret)
         pumps, socket = self.port.pumps, self.port.socket
-        self._zap = ZapHandler(self._context, pumps, _DOMAIN, keys, Tally(_DOMAIN, _log))
+        self._zap = ZapHandler(self._context, pumps, _DOMAIN, keys, tally)
         socket.curve_server = 1
         socket.curve_secretkey = z85.encode(secret)
         socket.setsockopt_string(zmq.ZAP_DOMAIN, _DOMAIN)

@@ -82,3 +82,4 @@ def test_a_key_works_over_the_network_and_nothing_is_missed_when_leaders_die(
         return False
 
     wait_for(refused, "the key is refused")
+    assert one.client.get("/internal/raft")["transport"]["scripting"]["zap_refused"]

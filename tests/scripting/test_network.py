@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import os
 import socket
 from types import SimpleNamespace
@@ -13,6 +14,7 @@ from script_kit import new_key, scripted
 
 from incus_actors.client import DisconnectedError, RefusedError, connect
 from incus_actors.client.keys import parse_key
+from incus_actors.client.wire import VERSION, Hello, encode
 from incus_actors.rest.routes.server import certificate_routes
 from incus_actors.scripting.crowd import STRANGERS_MAX, Crowd
 from incus_actors.scripting.port import PARTS_AT_ONCE, Port
@@ -57,9 +59,12 @@ async def test_who_is_not_trusted_doesnt_get_in(member):
     with pytest.raises(DisconnectedError, match="not trusted"):
         async with connect(address, key=key.text):
             pass
-    with pytest.raises(DisconnectedError):  # without a key: nothing is understood
-        async with connect(address, timeout_s=0.3):
-            pass
+    assert member.door.counters["zap_refused"]
+    with zmq.Context() as context, context.socket(zmq.DEALER) as plain:  # without a key: nothing is understood
+        plain.linger = 0
+        plain.connect(address)
+        plain.send(encode(Hello(VERSION)))
+        assert not await asyncio.to_thread(plain.poll, 300)
 
 
 async def test_who_is_trusted_no_more_is_cut_off_at_once(member):

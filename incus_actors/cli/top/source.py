@@ -16,6 +16,7 @@ from incus_actors.cli.top.model import Facts, told
 from incus_actors.client import Cluster, RefusedError, ScriptError
 
 PATIENCE_S: Final = 2.0
+STATE_S: Final = 0.9
 _TROUBLE: Final = 500
 _ALL: Final = {"all-projects": "1"}
 
@@ -47,11 +48,9 @@ class ClusterSource:
         """See Source."""
         problems: list[str] = []
 
-        async def ask(call: str, before: Any, query: Mapping[str, str] | None = None, member: str = "") -> Any:
+        async def ask(call: str, before: Any, query: Mapping[str, str] | None = None) -> Any:
             try:
                 async with asyncio.timeout(PATIENCE_S):
-                    if member:
-                        return await self._cluster.call(call, name=member)
                     return await self._cluster.call(call, query=query or {})
             except (ScriptError, TimeoutError) as problem:
                 if not isinstance(problem, RefusedError) or problem.status >= _TROUBLE:
@@ -62,8 +61,17 @@ class ClusterSource:
 
         last = self._last
         leader = next((str(one["server_name"]) for one in last.members if "database-leader" in one["roles"]), "")
-        members, instances, operations, warnings, (raft, its, ha) = await asyncio.gather(
-            ask("cluster.members.list", last.members, {"recursion": "1"}),
+
+        async def servers() -> tuple[Any, dict[str, Any]]:
+            members = await ask("cluster.members.list", last.members, {"recursion": "1"})
+            if not members and not problems:
+                members = [{"server_name": self._cluster.member, "status": "Online", "roles": ["database-leader"]}]
+            online = [str(one["server_name"]) for one in members if one["status"] == "Online"]
+            states = zip(online, await asyncio.gather(*map(self._state, online)), strict=True)
+            return members, {name: state for name, state in states if state is not None}
+
+        (members, states), instances, operations, warnings, (raft, its, ha) = await asyncio.gather(
+            servers(),
             ask("instances.list", last.instances, {"recursion": "2", **_ALL}),
             ask("operations.list", {}, {"recursion": "1", **_ALL}),
             ask("warnings.list", last.warnings, {"recursion": "1"}),
@@ -73,24 +81,27 @@ class ClusterSource:
                 ask("internal.ha.get", {}),
             ),
         )
-        if not members and not problems:
-            members = [{"server_name": self._cluster.member, "status": "Online", "roles": ["database-leader"]}]
-        online = [str(one["server_name"]) for one in members if one["status"] == "Online"]
-        troubles = list(problems)
-        states = await asyncio.gather(*(ask("cluster.members.state.get", None, member=name) for name in online))
         self._last = Facts(
             time.monotonic(),
             members,
-            {name: state for name, state in zip(online, states, strict=True) if state is not None},
+            states,
             instances,
             [one for found in operations.values() for one in found],
             warnings,
             raft,
             its,
             ha.get("instances", ()),
-            troubles[0] if len(troubles) > 3 else "",
+            problems[0] if len(problems) > 3 else "",
         )
         return self._last if not self._last.problem else replace(self._last, at_s=last.at_s)
+
+    async def _state(self, member: str) -> Any:
+        """Return load and memory, None if they don't come: a server without power counts as online for a while."""
+        try:
+            async with asyncio.timeout(STATE_S):
+                return await self._cluster.call("cluster.members.state.get", name=member)
+        except (ScriptError, TimeoutError):
+            return None
 
     async def news(self) -> AsyncIterator[str]:
         """See Source."""

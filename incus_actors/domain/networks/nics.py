@@ -65,6 +65,13 @@ def _uint32(value: str) -> None:
     RULES["uint32"](value, "")
 
 
+def _priority(value: str) -> None:
+    """Four digits, as nftables takes no more."""
+    _uint32(value)
+    if len(value.lstrip("+0")) > 4:
+        raise ValueError("It can be 9999 at most")
+
+
 def _rate(value: str) -> None:
     """Bits per second, as "10Mbit"."""
     parse_rate(value)
@@ -102,7 +109,7 @@ _VETH: Final[dict[str, Rule]] = {
     "queue.tx.length": _uint32,
     "ipv4.routes": values.list_of(values.network(4)),
     "ipv6.routes": values.list_of(values.network(6)),
-    "limits.priority": _uint32,
+    "limits.priority": _priority,
     **_LIMITS,
 }
 _OPTIONS: Final[dict[str, dict[str, Rule]]] = {

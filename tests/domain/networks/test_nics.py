@@ -65,6 +65,10 @@ BAD = [
         {**ON_B1, "name": "x" * 16},
         'Invalid value for device option "name": Network interface is too long (maximum 15 characters)',
     ),
+    (
+        {**ON_B1, "limits.priority": "10000"},
+        'Invalid value for device option "limits.priority": It can be 9999 at most',
+    ),
     ({**BRIDGED, "mtu": "x"}, 'Invalid value for device option "mtu": Invalid MTU "x"'),
     (
         {**ON_B1, "hwaddr": "x"},

@@ -45,7 +45,7 @@ from incus_actors.actors.runtime.actor import Actor, Later
 from incus_actors.actors.storage.messages import ActivateVolume
 from incus_actors.actors.storage.plans import finish_leftovers
 from incus_actors.domain.instance_config import SAVED, is_true
-from incus_actors.drivers.base import ExitNotice, InstanceSpec, RunStatus
+from incus_actors.drivers.base import InstanceSpec, RunStatus
 from incus_actors.errors import ApiError, BadRequestError, ConflictError, NotFoundError
 from incus_actors.model.caller import Caller
 from incus_actors.model.phases import Phase
@@ -163,11 +163,7 @@ class InstanceActor(Actor):
 
     def _watch(self, spec: InstanceSpec) -> None:
         ref = self.context.self_ref
-
-        def on_exit(notice: ExitNotice) -> None:
-            ref.tell(Exited(notice.init_pid))
-
-        self._host.driver.watch(spec, on_exit)
+        self._host.driver.watch(spec, lambda notice: ref.tell(Exited(notice.init_pid)))
 
     async def _set_keys(self, keys: dict[str, str | None], *, last_used_at: str | None = None) -> None:
         keys, me = {**self._unrecorded, **keys}, self._host.member_id()

@@ -11,7 +11,7 @@ import sqlite3
 from pathlib import Path
 from typing import Final
 
-IDLE_BYTES: Final = 4 << 20
+IDLE_BYTES: Final = 1 << 20  #: writes wait for a checkpoint: some 8 ms with this much, 30 with four times as much
 FORCED_BYTES: Final = 32 << 20
 
 

@@ -46,7 +46,7 @@ _log = logging.getLogger(__name__)
 FREE_LEAST: Final = 0.05  #: of a pool: with less it takes no copies
 SWEEP_S: Final = 1.0
 AGAIN_S: Final = 30.0  #: until what could not be removed is tried again
-FORESEEN_MOST: Final = 8  #: starts that are prepared: each is a process that waits
+FORESEEN_MOST: Final = 8  #: starts that are prepared
 
 
 class CopyHolder:
@@ -82,9 +82,8 @@ class CopyHolder:
         async with self._alone([instance_id for instance_id, _ in message.instances]):
             ours = self._ours()
             refusals = {one: _refusal(ours.get(one), sender, epoch) for one, epoch in message.instances}
-            for key in self._left_behind(
-                pool
-            ):  # only its old generations tell whose that is, and new ones replace them
+            # Only its old generations tell whose that is, and new ones replace them
+            for key in self._left_behind(pool):
                 refusals[instance_of(key)] = "what it has left here under another name is not put aside yet"
             for instance_id in [i for i, refusal in refusals.items() if not refusal]:
                 try:

@@ -47,6 +47,9 @@ _FOUND: Final = struct.Struct("=QQQII")
 _QUOTA_TREE, _STATUS, _COUNTED, _LIMITED = 8, 240, 242, 244
 _RESCANS, _INCONSISTENT = 2, 4  #: in the status
 _ROOT_TREE, _ROOT = 1, 132  #: where it writes down its subvolumes
+_INNER, _ENTRY = 156, 84  #: a subvolume in another one; a name in a directory
+_INNER_NAME: Final = 18  #: where that begins
+_TOP: Final = 256  #: the directory that a subvolume is
 _DROPPED_TO: Final = 220  #: there: how far the removal of one has come
 _LEVELS: Final = 8  #: no tree has so many
 
@@ -134,6 +137,30 @@ def snapshot(source: Path, target: Path, *, writable: bool = False) -> None:
             os.close(parent)
     finally:
         os.close(subvolume)
+
+
+def require_whole(path: Path) -> None:
+    """Raise OSError if a snapshot of a subvolume would lack files: it has none of the subvolumes inside. Empty ones, as systemd makes them,
+    are no loss. No directory is read: an instance could hold it."""
+    number, inner = about(path).id, 0
+    descriptor = os.open(path, os.O_RDONLY | os.O_DIRECTORY | os.O_NOFOLLOW)
+    try:
+        while found := _first(descriptor, (_ROOT_TREE, number, number, inner + 1, _NO_LIMIT), _INNER, path):
+            inner, item = found
+            if _first(descriptor, (inner, _TOP, _TOP, 0, _NO_LIMIT), _ENTRY, path):
+                name = item[_INNER_NAME:].decode(errors="replace")
+                raise OSError(
+                    f"the volume has subvolumes of its own, such as {name!r}, whose files would be left out: "
+                    'keep them in plain directories (Docker: "storage-driver": "overlay2")'
+                )
+    finally:
+        os.close(descriptor)
+
+
+def clone(source: Path, target: Path, *, writable: bool) -> None:
+    """Make a snapshot that has every file of a subvolume, or none. Raises OSError."""
+    require_whole(source)
+    snapshot(source, target, writable=writable)
 
 
 def destroy(path: Path) -> None:
@@ -253,15 +280,21 @@ def _quota(descriptor: int, kind: int, number: int, what: Path) -> bytes:
 
 def _item(descriptor: int, where: tuple[int, int, int, int, int], kind: int, what: Path) -> bytes:
     """Return what the file system has written down, b"" if there is nothing. `where`: a tree, and the ranges of objects and of offsets."""
+    found = _first(descriptor, where, kind, what)
+    return found[1] if found else b""
+
+
+def _first(descriptor: int, where: tuple[int, int, int, int, int], kind: int, what: Path) -> tuple[int, bytes] | None:
+    """Return the same behind its offset, None if there is nothing."""
     key = _SEARCH_ARGUMENTS.pack(*where, 0, _NO_LIMIT, kind, kind, 1, 0, 0, 0, 0, 0, b"")
     try:
         found = _call(descriptor, _SEARCH, key, _SEARCH_ARGUMENTS.size, what)
     except FileNotFoundError:
-        return b""
+        return None
     if not struct.unpack_from("=I", found, 64)[0]:
-        return b""
-    begin = 104 + _FOUND.size
-    return found[begin : begin + _FOUND.unpack_from(found, 104)[4]]
+        return None
+    begin, (_, _, offset, _, size) = 104 + _FOUND.size, _FOUND.unpack_from(found, 104)
+    return offset, found[begin : begin + size]
 
 
 def settle(path: Path) -> None:

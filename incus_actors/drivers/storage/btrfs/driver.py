@@ -10,7 +10,6 @@ import asyncio
 import contextlib
 from collections.abc import AsyncGenerator, AsyncIterator, Mapping
 from concurrent.futures import ThreadPoolExecutor
-from functools import partial
 from pathlib import Path
 
 from incus_actors import lazy
@@ -283,8 +282,8 @@ class BtrfsStorage(PathStorage):
         await trees.empty_tree(path)
 
     async def clone_tree(self, source: Path, target: Path, *, readonly: bool = False) -> None:
-        """Make a snapshot; subvolumes that an instance made inside are not part of it."""
-        await in_thread(partial(kernel.snapshot, writable=not readonly), source, target)
+        """Make a snapshot. Raises DriverError if an instance has files in subvolumes inside: a move or a restore would lose them."""
+        await in_thread(kernel.clone, source, target, writable=not readonly)
 
     async def settle(self, source: Path, target: Path, *, readonly: bool = False) -> None:
         """Make it read-only or writable as it is to be; the kernel moves no read-only subvolume to another directory."""

@@ -283,6 +283,8 @@ def _capture(directory: Path, subjects: Sequence[Subject], sources: Mapping[str,
     def keep(subject: Subject) -> None:
         source = sources[subject.new]
         try:
+            for path in source.of(subject.new).values() if subject.leaves else ():
+                kernel.require_whole(path)
             for path, name in source.snapshots.items():
                 if not (directory / name).exists():
                     kernel.snapshot(path, directory / name)

@@ -38,7 +38,8 @@ def map_of(config: Mapping[str, str]) -> tuple[IdMapEntry, ...]:
     entries: list[IdMapEntry] = []
     for kind in ("uid", "gid"):
         host = next(entry for entry in default_idmap() if entry.kind in (kind, "both"))
-        base = Range(0, int(chosen) or host.host, idmaps.size_of(config, host.size))
+        first = host.host + (idmaps.ISOLATED_SIZE if isolated else 0)  # its first start finds it a range from there on
+        base = Range(0, int(chosen) or first, idmaps.size_of(config, host.size))
         ranges = idmaps.with_raw(base, [wanted for of, wanted in raw if of == kind])
         entries += [IdMapEntry("uid" if kind == "uid" else "gid", r.inside, r.host, r.size) for r in ranges]
     return tuple(entries)

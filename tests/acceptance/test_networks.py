@@ -178,9 +178,12 @@ def test_what_distributions_ship_is_whole_on_the_network_and_has_containers_of_i
         incus("file", "push", str(unified), "d1/root/tiny.tar.gz")
         assert incus(*inside, "sh", "-ec", NESTED) == "init\n"
         incus(*inside, "sh", "-ec", SERVICE)
+        mac = incus("config", "get", "d1", "volatile.eth0.hwaddr")
         incus("move", "d1", "--target", "m3", timeout=180)
         asked = (*inside, "bash", "-c", "cat </dev/tcp/127.0.0.1/79")
         wait_for(lambda: incus.run(*asked).stdout == "d1\n", "its service answers on the other member")
+        assert incus(*inside, "cat", "/sys/class/net/eth0/address") == mac
+        wait_for(lambda: incus.run(*inside, "ping", "-c1", "-W1", "n3a").returncode == 0, "it is on the bridge there")
         incus("stop", "d1", "--timeout", "60", timeout=90)
     finally:
         incus("delete", "-f", "d1")

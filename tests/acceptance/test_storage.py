@@ -6,6 +6,7 @@ import json
 import re
 import shutil
 import subprocess
+import tarfile
 
 import pytest
 
@@ -361,3 +362,19 @@ def test_backups_and_images(incus, cluster, tmp_path) -> None:
     )
     for member in cluster.members:
         assert not list((member.directory / "backups/custom").glob("*/*"))
+
+
+def test_an_optimized_backup_comes_back_on_another_member(incus, tmp_path) -> None:
+    incus("init", "tiny", "o1", "-s", "fast", "--target", "m3")
+    incus("file", "push", "-", "o1/root/f", input="then")
+    incus("snapshot", "create", "o1", "s0")
+    incus("file", "push", "-", "o1/root/f", input="now")
+    archive = tmp_path / "o1.tar.gz"
+    incus("export", "o1", str(archive), "--optimized-storage")
+    with tarfile.open(archive) as found:
+        assert found.getnames() == ["backup/index.yaml", "backup/snapshots/s0.bin", "backup/container.bin"]
+    assert "differs from the target storage pool driver" in incus.fails("import", str(archive), "o2", "-s", "default")
+    incus("import", str(archive), "o2")
+    assert incus("file", "pull", "o2/root/f", "-") == "now"
+    incus("snapshot", "restore", "o2", "s0")
+    assert incus("file", "pull", "o2/root/f", "-") == "then"

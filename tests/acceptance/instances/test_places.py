@@ -17,6 +17,10 @@ def test_snapshots_copies_and_moves(incus, cluster, incus_on) -> None:
     incus("snapshot", "rename", "a1", "snap0", "s1")
     assert [row["name"] for row in json.loads(incus("snapshot", "list", "a1", "-f", "json"))] == ["s0", "s1"]
     assert incus("list", "a1", "-f", "csv", "-c", "nsSL").strip() == "a1,RUNNING,2,m2"
+    assert "user.colour: blue" in incus("snapshot", "show", "a1", "s1")
+    told = incus("info", "a1")
+    for part in ("Location: m2", "PID: ", "Started: ", "Processes: ", "Memory (current): ", "127.0.0.1/8", "| s1 "):
+        assert part in told
     incus("exec", "a1", "--", "sh", "-c", "echo 3 >/root-file")
 
     incus("move", "a1", "--target", "m3")

@@ -409,3 +409,11 @@ async def test_a_project_may_forbid_backups(machine: Machine) -> None:
     await machine.execute(sql, topic="projects")
     with pytest.raises(ApiError, match=r'^Project "default" doesn\'t allow for backup creation$'):
         await export(machine)
+
+
+async def test_a_backup_goes_when_it_has_expired(machine: Machine) -> None:
+    await export(machine, name="old", expires_at="2020-01-01T00:00:00Z")
+    await export(machine, name="new", expires_at="2200-01-01T00:00:00Z")
+    await machine.volumes.schedule.tick()
+    assert [one.name for one in machine.instances.backups.all_of("default", "c1")] == ["new"]
+    assert [file.name for file in machine.server.directory.glob("backups/custom/*/*")] == ["new"]

@@ -20,7 +20,7 @@ PACKAGE = Path(incus_actors.__file__).parent
 #: Here every path is taken for one in a pool; new modules of storage are among them by their place. Left out: those whose files are the
 #: daemon's own (archives of backups, a lock in /run).
 OF_POOLS = re.compile(
-    r"(drivers|actors)/storage/(?!backup_files|spool|zfs/tools)|drivers/(rootfs|templates|disk_room|images/(pack|unpack|metadata)|qemu/memory)\.py"
+    r"(drivers|actors)/storage/(?!backup_files|spool|uploads|zfs/tools)|drivers/(rootfs|templates|disk_room|images/(pack|unpack|metadata)|qemu/memory)\.py"
 )
 #: Anywhere else, a path that is made of one of these.
 IN_A_POOL = re.compile(r"\.(volume_dir|rootfs|volume_path|snapshot_path|disk_path|pool_path)\b|DISK_FILE")

@@ -31,5 +31,5 @@ class Late:
 
 async def test_who_waits_hears_why_and_nothing_is_logged(caplog: pytest.LogCaptureFixture) -> None:
     with pytest.raises(OperationFailedError, match=REASON):
-        await execute(cast(Cluster, Late()), "default", "web", ["true"], b"", {}, ())
+        await execute(cast(Cluster, Late()), "default", "web", ["true"], b"", {}, (None, None))
     assert caplog.records == []

@@ -230,8 +230,8 @@ class _Handler(BaseHTTPRequestHandler):
                 left -= len(piece)
                 if path in faults.damaged:
                     piece = bytes(byte ^ 0xFF for byte in piece)
+                self._images.sent_bytes[path] += len(piece)  # first: whoever has read it may look at once
                 self.wfile.write(piece)
-                self._images.sent_bytes[path] += len(piece)
                 if faults.slow_s:
                     time.sleep(faults.slow_s)
         except OSError:  # the client has gone

@@ -15,6 +15,7 @@ import time
 from collections.abc import AsyncIterator, Callable, Iterator, Mapping
 from concurrent.futures import ThreadPoolExecutor
 from functools import lru_cache, partial
+from itertools import islice
 from pathlib import Path
 from typing import Final, ParamSpec, TypeVar
 
@@ -235,6 +236,19 @@ def end_inside(layout: CgroupLayout, path: str) -> None:
                 os.close(process)
 
 
+def thaw_below(layout: CgroupLayout, path: str) -> None:
+    """Thaw the groups below this one, as far as they are frozen by themselves. Raises OSError.
+
+    In version 1 even SIGKILL waits for that, and root of an instance can freeze groups of his own.
+    """
+    if "freezer" not in layout.v1:
+        return
+    groups = (group for group, below in _walk(layout.v1["freezer"] / path) if not below)
+    for group in islice(groups, 1, None):
+        with _gone():
+            Path(f"/proc/self/fd/{group}/freezer.state").write_text("THAWED")
+
+
 def _is_inside(pid: int, path: str) -> bool:
     try:
         return f"/{path}/" in Path(f"/proc/{pid}/cgroup").read_text().replace("\n", "/\n")
@@ -322,6 +336,7 @@ def remove(layout: CgroupLayout, path: str, *, kill: bool = False, deadline_s: f
                 for pid in processes(layout, path):
                     with contextlib.suppress(ProcessLookupError):
                         os.kill(pid, signal.SIGKILL)
+                thaw_below(layout, path)
         left = [str(root / path) for root in layout.roots() if not _remove_tree(root / path)]
         if not left or time.monotonic() > until:
             return left

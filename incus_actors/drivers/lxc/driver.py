@@ -11,7 +11,6 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import logging
-import signal
 from collections.abc import Sequence
 from pathlib import Path
 
@@ -167,8 +166,8 @@ class LxcDriver:
             if cgroups.is_frozen(self._host.layout, running.group):
                 await self._host.set_frozen(running, False)
             if force:
-                running.signal_init(signal.SIGKILL)
-                await self._wait_ended(running, 30, hurry)
+                await self._host.kill(running)
+                await self._wait_ended(running, 0, hurry)
             else:
                 limit_s = STOP_TIMEOUT_DEFAULT_S if timeout_s < 0 else timeout_s
                 await running.halt()

@@ -10,7 +10,9 @@ import asyncio
 import contextlib
 import os
 import re
+import signal
 import subprocess
+import time
 from collections.abc import AsyncIterator, Iterator, Mapping
 from pathlib import Path
 
@@ -40,6 +42,8 @@ with lazy.imports():
 
 _CONTROLLERS = ("cpu", "cpuset", "memory", "devices", "pids", "blkio", "io", "hugetlb")
 _FREEZE_S = 10.0
+_KILL_S = 30.0
+_STUBBORN_S = 0.5  #: who is still there after this may have frozen a part of himself
 _THAW = 'cat >/dev/null; printf %s "$1" >"$2"'
 _MODULE = re.compile(r"[A-Za-z0-9_][A-Za-z0-9_-]{0,62}")
 _LOCKS = Path("/run/lxc/lock")
@@ -124,6 +128,16 @@ class LxcHost:
                     cgroups.set_frozen(self.layout, running.group, False)
             word = "freeze" if frozen else "unfreeze"
             raise DriverError(f"Failed to {word} the instance: {error or 'timed out'}") from error
+
+    async def kill(self, running: RunningContainer) -> None:
+        """Kill it; return when it has ended, or after _KILL_S. Raises DriverError."""
+        running.signal_init(signal.SIGKILL)
+        until = time.monotonic() + _KILL_S
+        while not (await asyncio.wait([running.ended], timeout=_STUBBORN_S))[0] and time.monotonic() < until:
+            try:
+                await cgroups.in_thread(cgroups.thaw_below, self.layout, running.group)
+            except OSError as error:
+                raise DriverError(f"Failed to unfreeze the instance: {error}") from error
 
     def is_paused(self, running: RunningContainer) -> bool:
         """Return whether somebody has frozen it."""

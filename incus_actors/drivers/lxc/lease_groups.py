@@ -100,6 +100,8 @@ class LeaseGroups:
                     for pid in found:
                         with contextlib.suppress(ProcessLookupError):
                             os.kill(pid, signal.SIGKILL)
+                    if found:
+                        await cgroups.in_thread(cgroups.thaw_below, layout, group)
                     if found or killed:
                         cgroups.set_frozen(layout, group, False)
                     if not found:

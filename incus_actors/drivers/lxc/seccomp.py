@@ -14,8 +14,11 @@ from incus_actors.drivers.lxc import notify
 from incus_actors.errors import BadRequestError
 from incus_actors.model.config_values import is_true
 
-#: Denied in every instance: they reach through namespaces or into the kernel (the list of LXC's common.seccomp).
-_DENIED: Final = """reject_force_umount
+#: BTRFS_IOC_SNAP_DESTROY_V2 takes the id of any subvolume of the pool, also of one in another instance's volume. Programs use the first version,
+#: which takes a name.
+_DESTROY_BY_ID: Final = f"ioctl errno 25 [1,{0x5000943F},SCMP_CMP_MASKED_EQ,{0xFFFFFFFF}]\n"
+#: Denied in every instance: they reach through namespaces or into the kernel (the list of LXC's common.seccomp, and the one above).
+_DENIED: Final = f"""reject_force_umount
 [all]
 kexec_load errno 38
 kexec_file_load errno 38
@@ -23,16 +26,11 @@ open_by_handle_at errno 38
 init_module errno 38
 finit_module errno 38
 delete_module errno 38
-"""
-#: Requests that make subvolumes of btrfs (the old and the new way, empty ones and snapshots): anybody may have them made in a directory of
-#: his, and none has the quota of the volume that it is in. Programs are told that it is no btrfs, and make directories.
-_SUBVOLUMES: Final = (0x5000940E, 0x50009418, 0x50009401, 0x50009417)
-#: Those that let files share their data (FICLONE, FICLONERANGE, FIDEDUPERANGE), as copy_file_range does. The quota counts it once, but a move or a
-#: copy on another member gets all of it written out. Programs copy the bytes instead.
-_REFLINKS: Final = (0x40049409, 0x4020940D, 0xC0189436)
-_OWN: Final = "copy_file_range errno 38\n" + "".join(
-    f"ioctl errno 25 [1,{number},SCMP_CMP_MASKED_EQ,{0xFFFFFFFF}]\n" for number in (*_SUBVOLUMES, *_REFLINKS)
-)
+{_DESTROY_BY_ID}"""
+#: Denied in restricted projects: every request of btrfs (type 0x94), for those see the pool and not the volume. A subvolume that somebody makes has
+#: no quota. Data that files share (FICLONE, and copy_file_range) is counted once, but a move writes all of it out. Programs are told that it is no
+#: btrfs: they make directories, and copy the bytes.
+_OWN: Final = f"copy_file_range errno 38\nioctl errno 25 [1,{0x9400},SCMP_CMP_MASKED_EQ,{0xFF00}]\n"
 _CALL = re.compile(r"\[[a-z0-9_]+\]|[a-z0-9_]+( (errno [0-9]{1,4}|kill|trap|log|allow))?( \[[0-9a-zA-Z_,]+\])*")
 _ALLOWED: Final = "security.syscalls.allow"
 _DENY_KEYS: Final = ("security.syscalls.deny", "security.syscalls.deny_compat", "security.syscalls.deny_default")

@@ -237,15 +237,10 @@ def test_system_calls() -> None:
 
 def test_nobody_leaves_the_quota_of_its_disk_by_a_subvolume() -> None:
     """Root of a tenant's container made one in its btrfs volume, and had the whole pool there."""
-    make, copy = 0x5000940E, 0x50009417
-    denied = [f"ioctl errno 25 [1,{number},SCMP_CMP_MASKED_EQ,4294967295]" for number in (make, copy)]
+    denied = {f"ioctl errno 25 [1,{0x9400},SCMP_CMP_MASKED_EQ,{0xFF00}]", "copy_file_range errno 38"}
     for config in ({}, {"security.syscalls.deny_default": "false"}):
-        assert set(denied) <= set(policy(config, restricted=True).splitlines())
-    assert "ioctl" not in policy({})
-    shared = [
-        f"ioctl errno 25 [1,{number},SCMP_CMP_MASKED_EQ,4294967295]" for number in (0x40049409, 0x4020940D, 0xC0189436)
-    ]
-    assert {*shared, "copy_file_range errno 38"} <= set(policy({}, restricted=True).splitlines())
+        assert denied <= set(policy(config, restricted=True).splitlines())
+    assert denied.isdisjoint(policy({}).splitlines())
     with pytest.raises(BadRequestError, match='"copy_file_range"'):
         policy({"security.syscalls.allow": "copy_file_range"}, restricted=True)
     for key in ("allow", "deny"):

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import errno
 import json
 import os
 import signal
@@ -26,6 +27,7 @@ from incus_actors.drivers.base import (
     StopTimeoutError,
 )
 from incus_actors.drivers.lxc import driver as lxc_driver
+from incus_actors.drivers.lxc.config import lease_group
 from incus_actors.drivers.lxc.driver import LxcDriver
 from incus_actors.drivers.lxc.host import find_init
 from incus_actors.drivers.storage.specs import VolumeSpec
@@ -115,6 +117,51 @@ async def test_a_clean_stop_times_out_with_the_words_of_incus(lxc_machine: Machi
     assert driver.status(spec) is RunStatus.RUNNING
     assert (await lxc_machine.run(spec, "true"))[0] == 0
     await driver.stop(spec, force=True)
+
+
+@pytest.mark.parametrize("leased", [False, True])
+async def test_what_root_has_frozen_inside_ends_too(lxc_machine: Machine, leased: bool) -> None:
+    """With control groups of version 1 not even an administrator could stop it."""
+    driver = lxc_machine.driver
+    assert isinstance(driver, LxcDriver)
+    spec, layout = await lxc_machine.create("g1-stubborn"), driver._host.layout
+    if leased:
+        driver.leases.make(spec.disk_name)
+        cgroups.set_frozen(layout, lease_group(driver._host.parent, spec.disk_name), False)
+    await driver.start(spec)
+    inner = f"{driver._host.group(spec)}/own"
+    directory = cgroups.freezer(layout, inner, True)[0].parent
+    directory.mkdir()
+    (directory / "cgroup.procs").write_text(str((await driver.state(spec)).init_pid))
+    cgroups.set_frozen(layout, inner, True)
+    await until(lambda: cgroups.is_settled(layout, inner, True))
+    await (driver.leases.kill(spec.disk_name) if leased else driver.stop(spec, force=True))
+    await until(lambda: driver.status(spec) is RunStatus.STOPPED)
+    await driver.leases.remove(spec.disk_name)
+
+
+#: Prints the error of each request to no descriptor: the kernel says EBADF, the policy ENOTTY.
+IOCTLS = """#include <errno.h>
+#include <stdio.h>
+#include <stdlib.h>
+#include <sys/ioctl.h>
+int main(int n, char **v) { while (--n) { ioctl(-1, strtoul(*++v, 0, 0)); printf("%d ", errno); } }
+"""
+
+
+@pytest.mark.parametrize("restricted", [False, True])
+async def test_requests_of_btrfs_that_reach_beyond_a_volume(lxc_machine: Machine, restricted: bool) -> None:
+    """A tenant removed the subvolumes in another project's volumes by their ids."""
+    spec = replace(await lxc_machine.create("g1-ioctl"), restricted=restricted)
+    program = str(spec.rootfs / "ioctls")
+    await asyncio.to_thread(
+        subprocess.run, ["gcc", "-static", "-xc", "-o", program, "-"], input=IOCTLS.encode(), check=True
+    )
+    await lxc_machine.driver.start(spec)
+    by_id, high_bits, create, clone, of_terminals = "0x5000943f", "0x15000943f", "0x5000940e", "0x40049409", "0x5413"
+    _, said, _ = await lxc_machine.run(spec, "/ioctls", by_id, high_bits, create, clone, of_terminals)
+    denied = [int(number) == errno.ENOTTY for number in said.split()]
+    assert denied == [True, True, restricted, restricted, False]
 
 
 async def test_freeze_and_stop_while_frozen(lxc_machine: Machine, monkeypatch: pytest.MonkeyPatch) -> None:

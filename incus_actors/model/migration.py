@@ -162,6 +162,8 @@ class Header(Struct, frozen=True):
         names = [_text(value) for number, value in fields if number == 4]
         if len(names) > _SNAPSHOTS_MAX:
             raise ValueError(f"it names more than {_SNAPSHOTS_MAX} snapshots")
+        if len(set(names)) < len(names):
+            raise ValueError("it names a snapshot twice")
         return cls(
             form=numbers.get(1, RSYNC),
             snapshots=tuple(offered.get(name, OfferedSnapshot(name, 0)) for name in names),

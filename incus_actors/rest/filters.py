@@ -111,7 +111,7 @@ def _matcher(value: str) -> Callable[[str], bool]:
     anchored = value if own_anchors else f"^(?:{value})$"
     try:
         pattern = re.compile(anchored, re.IGNORECASE)
-    except re.error:
+    except (re.error, OverflowError, RecursionError, ValueError):  # the others: of too many repeats and brackets
         return lambda text: text.lower() == wanted
     return lambda text: text.lower() == wanted or pattern.search(text[:seen]) is not None
 

@@ -242,7 +242,7 @@ def flag(request: web.Request, name: str) -> bool:
 def recursion(request: web.Request) -> int:
     """Return ?recursion= as 0, 1 or 2; nonsense counts as 0, as in Incus."""
     value = request.query.get("recursion", "0")
-    return min(int(value), 2) if value.isascii() and value.isdigit() else 0
+    return min(int(value), 2) if value.isascii() and value.isdigit() and len(value) < 20 else 0
 
 
 def project_of(request: web.Request) -> str:

@@ -20,6 +20,7 @@ from aiohttp import web
 
 from incus_actors.errors import BadRequestError, MemberError
 from incus_actors.rest.context import GATEWAY
+from incus_actors.rest.middleware import text_only
 from incus_actors.rest.visitors import DEAD_S, VISITORS, Visitors
 from incus_actors.security.tls import BioTLSObject, TrustAnyClientContext
 from incus_actors.tasks import spawn
@@ -228,6 +229,8 @@ class Listeners:
     async def start(self) -> None:
         """Make the server; nothing listens yet."""
         await self._runner.setup()
+        assert self._runner.server is not None
+        self._runner.server.request_handler = text_only(self._runner.server.request_handler)
 
     async def open_unix(self, path: Path, *, group: str | None = None, passed: socket.socket | None = None) -> None:
         """Listen at `path`, or on the socket that systemd passed. Raises MemberError, OSError."""

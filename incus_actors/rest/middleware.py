@@ -10,7 +10,7 @@ import asyncio
 import logging
 import socket
 import time
-from collections.abc import Callable
+from collections.abc import Awaitable, Callable
 from typing import TYPE_CHECKING
 
 from aiohttp import hdrs, web
@@ -56,6 +56,8 @@ FALLBACK_AGAIN_S = 0.05  #: ... and this long while we know that nobody leads
 INDEX_HEADER = "X-Incus-Actors-Applied-Index"
 AGE_HEADER = "X-Incus-Actors-Age-Ms"
 STALE_HEADER = "X-Incus-Actors-Stale"
+
+BaseHandler = Callable[[web.BaseRequest], Awaitable[web.StreamResponse]]
 
 
 # -- who asks -------------------------------------------------------------------------------------------------------
@@ -367,6 +369,22 @@ async def envelope(request: web.Request, handler: Handler) -> web.StreamResponse
                 request.transport.abort()  # anything more would look like a part of the answer
             raise ConnectionResetError("the answer broke off") from failure
         return answer_to(request, failure)
+
+
+def text_only(application: BaseHandler) -> BaseHandler:
+    """Return what refuses headers that are no UTF-8 before an application sees them. No middleware could: aiohttp answers `Expect` first."""
+
+    async def handle(request: web.BaseRequest) -> web.StreamResponse:
+        try:
+            for _, value in request.raw_headers:
+                value.decode()
+        except UnicodeDecodeError:
+            refusal = error(400, "A header is not valid UTF-8")
+            refusal.force_close()
+            return refusal
+        return await application(request)
+
+    return handle
 
 
 def answer_to(request: web.Request, failure: Exception) -> web.Response:

@@ -49,3 +49,8 @@ def test_nonsense_is_a_value_error_or_nothing(data):
 def test_halves_are_refused(data):
     with pytest.raises(ValueError):  # noqa: PT011  # whatever it says
         Header.read(data)
+
+
+def test_a_snapshot_comes_once():
+    with pytest.raises(ValueError, match="twice"):
+        Header.read(Header(snapshots=(OfferedSnapshot("s", 1),) * 2).encode())

@@ -111,3 +111,8 @@ def test_a_hostile_expression_costs_little(monkeypatch: pytest.MonkeyPatch) -> N
         wanted.keep(hostile)
     with pytest.raises(ApiError, match="too many parts"):
         filter_objects(hostile, f"name{'.a' * 4000} eq x")
+
+
+def test_too_many_repeats_are_a_text() -> None:
+    value = "a{99999999999999999999}"
+    assert filter_objects([{"name": "a"}, {"name": value}], f"name eq {value}") == [{"name": value}]

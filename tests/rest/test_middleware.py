@@ -427,3 +427,13 @@ async def test_nonsense_on_the_socket_does_no_harm(member: TestMember) -> None:
             await loop.sock_sendall(raw, nonsense)
             await asyncio.wait_for(loop.sock_recv(raw, 65536), 60)
     assert (await ask(member.unix_session(), "GET", "/1.0/things"))[0] == 200
+
+
+@pytest.mark.parametrize("header", [b"Expect", b"X-Incus-name"])
+async def test_a_header_that_is_no_text_is_refused(member: TestMember, header: bytes) -> None:
+    reader, writer = await asyncio.open_unix_connection(member.directory / "unix.socket")
+    writer.write(b"GET /1.0/things HTTP/1.1\r\nHost: x\r\n%s: \xff\r\n\r\n" % header)
+    answer = await reader.read()
+    writer.close()
+    assert answer.startswith(b"HTTP/1.1 400")
+    assert b"A header is not valid UTF-8" in answer

@@ -37,6 +37,8 @@ def load(content: bytes, *, parts_max: int = PARTS_MAX, times: bool = True) -> A
         return loader.construct_document(node)
     except (yaml.YAMLError, RecursionError) as error:
         raise ValueError(str(error)) from error
+    except (LookupError, AttributeError, TypeError, ArithmeticError) as error:  # PyYAML believes tags: `!!bool z`
+        raise ValueError("a value is not what its tag says") from error
     finally:
         loader.dispose()
 

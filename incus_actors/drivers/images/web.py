@@ -365,7 +365,7 @@ def _tls(way: Way) -> ssl.SSLContext:
     context.verify_flags |= ssl.VERIFY_X509_PARTIAL_CHAIN
     try:
         context.load_verify_locations(cadata=way.certificate)
-    except (ssl.SSLError, ValueError) as error:
+    except (ssl.SSLError, ValueError, TypeError) as error:  # the last for text that is not ASCII
         raise WebError("Invalid certificate of the image server") from error
     return context
 

@@ -123,7 +123,7 @@ class Unpacking:
         try:
             found = json.loads(await self._take(size))
             head = Head(str(found["form"]), tuple(str(item) for item in found["items"]))
-        except (ValueError, KeyError, TypeError) as error:
+        except (ValueError, KeyError, TypeError, RecursionError) as error:
             raise DriverError(f"{HELD} is damaged") from error
         self._left: Sequence[str] = head.items
         return head

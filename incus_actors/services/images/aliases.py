@@ -26,6 +26,8 @@ def check_wished(aliases: Sequence[ImageAliasName]) -> None:
         raise BadRequestError(f"An image can be given at most {WISHED_MAX} aliases at once")
     for alias in aliases:
         check_plain(alias.name, "image alias")
+    if len({alias.name for alias in aliases}) < len(aliases):
+        raise BadRequestError("An alias is given twice")
 
 
 class ImageAliasService:

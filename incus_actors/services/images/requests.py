@@ -88,15 +88,18 @@ class ImageRequests:
             upload.public, upload.properties = bool(wished["public"]), wished["properties"] or {}
 
         check_wished([ImageAliasName(name=alias) for alias in upload.aliases])
+        aliases = dict.fromkeys(upload.aliases, "") | {
+            one["name"]: one["description"] for one in wished.get("aliases", ())
+        }
 
         async def take(operation: Watched) -> None:
-            self._images.aliases.check_free(upload.project, upload.aliases)
+            self._images.aliases.check_free(upload.project, list(aliases))
             self._images.profile_ids(upload.project, upload.profiles)
             upload.found = lambda found, size: operation.update({"fingerprint": found, "size": str(size)})
             fingerprint = await self._images.add(upload, caller)
-            named = [{"name": alias, "description": ""} for alias in upload.aliases]
-            for alias in (*wished.get("aliases", ()), *named):
-                await self._images.aliases.create(upload.project, ImageAliasPost(target=fingerprint, **alias), caller)
+            for name, description in aliases.items():
+                alias = ImageAliasPost(name=name, description=description, target=fingerprint)
+                await self._images.aliases.create(upload.project, alias, caller)
             if expected is not None:
                 await expected.cancel()
 

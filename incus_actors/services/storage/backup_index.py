@@ -6,8 +6,8 @@ is slow, and imported only then); must never take types from an uploaded file fo
 
 from __future__ import annotations
 
-from collections.abc import Mapping, Sequence
-from typing import Any, Final
+from collections.abc import Iterable, Mapping, Sequence
+from typing import Any, Final, TypeVar
 
 from msgspec import Struct
 
@@ -16,6 +16,9 @@ from incus_actors.errors import BadRequestError
 from incus_actors.model.instances import ZERO_TIME
 from incus_actors.services.storage.snapshots import check_snapshot_name, normal_time
 from incus_actors.state.queries.volumes import SnapshotRow, VolumeRow
+from incus_actors.state.transactions.instance_snapshots import NewInstanceSnapshot
+
+S = TypeVar("S", "IndexSnapshot", NewInstanceSnapshot)
 
 #: In archives of a real Incus, before everything else: we need nothing of it.
 OPTIMIZED_HEADER: Final = b"backup/optimized_header.yaml"
@@ -118,7 +121,6 @@ def load_index(data: bytes) -> BackupIndex:
     snapshots = config.get("volume_snapshots") or []
     if not isinstance(snapshots, list):
         raise BadRequestError("Invalid backup index")
-    listed = names_in(root.get("snapshots"))
     return BackupIndex(
         name=text(root, "name") or text(volume, "name"),
         backend=text(root, "backend"),
@@ -126,7 +128,7 @@ def load_index(data: bytes) -> BackupIndex:
         content=content,
         description=text(volume, "description"),
         config=strings(volume.get("config")),
-        snapshots=tuple(snapshot for snapshot in map(_snapshot, snapshots) if snapshot.name in listed),
+        snapshots=listed(root, map(_snapshot, snapshots)),
     )
 
 
@@ -153,9 +155,14 @@ def mapping(found: Any) -> Mapping[str, Any]:
     return found
 
 
-def names_in(found: Any) -> frozenset[str]:
-    """Return the names of a list of an index; there may be tens of thousands."""
-    return frozenset(one for one in found if isinstance(one, str)) if isinstance(found, list) else frozenset()
+def listed(root: Mapping[str, Any], described: Iterable[S]) -> tuple[S, ...]:
+    """Return those of the snapshots that the top of an index names; there may be tens of thousands. Raises BadRequestError."""
+    found = root.get("snapshots")
+    names = {one for one in found if isinstance(one, str)} if isinstance(found, list) else set()
+    snapshots = tuple(one for one in described if one.name in names)
+    if len({one.name for one in snapshots}) < len(snapshots):
+        raise BadRequestError("Invalid backup index: it has a snapshot twice")
+    return snapshots
 
 
 def text(part: Mapping[str, Any], key: str) -> str:

@@ -143,6 +143,8 @@ async def test_certificates(tmp_path: Path) -> None:
             await fetched(f"{server.url}/file")
         with pytest.raises(WebError, match="tls: failed to verify certificate"):
             await fetched(f"{server.url}/file", Way(certificate=make_certificate("images")[0]))
+        with pytest.raises(WebError, match="Invalid certificate"):
+            await fetched(f"{server.url}/file", Way(certificate="é"))
         assert await fetched(f"{server.url}/file", Way(certificate=certificate)) == DATA
         server.faults.answers["/down"] = (302, {"Location": "http://127.0.0.1/file"}, b"")
         with pytest.raises(WebError, match="without TLS"):

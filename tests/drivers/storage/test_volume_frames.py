@@ -141,3 +141,9 @@ async def test_a_stream_is_closed_when_its_reader_has_left_it():
         await inside.wait()
         reader.cancel()
     assert tidied
+
+
+async def test_a_head_that_is_nested_without_end_is_damaged():
+    head = b"[" * 5000
+    with pytest.raises(DriverError, match="damaged"):
+        await Unpacking(stream(b"IAvolume1" + len(head).to_bytes(4, "big") + head, 1000)).head()

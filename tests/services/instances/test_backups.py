@@ -265,6 +265,7 @@ REFUSED: list[tuple[Callable[[dict[str, Any]], object], str]] = [
     (_with(config={"limits.cpu": "many"}), "Failed importing backup: "),
     (_with(config={"nonsense": "1"}), f"{RECORD}Unknown configuration key: nonsense"),
     (_with(devices={"d": {"type": "nonsense"}}), f'{RECORD}Invalid device type "nonsense"'),
+    (_with(architecture=""), "Failed importing backup: Invalid backup index: Architecture isn't supported"),
     (_with(devices=[1]), "Invalid backup index"),
     (
         _with(config={"volatile.last_state.idmap": "[]".ljust(100_000)}),

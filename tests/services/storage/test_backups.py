@@ -234,6 +234,10 @@ async def test_after_a_crash_files_and_rows_find_each_other(machine):
         ),
         "name: !!python/object/apply:os.system [true]",
         "{{{{",
+        "x: !!bool z",
+        'x: !!int ""',
+        "x: !!timestamp a",
+        "{snapshots: [s], config: {volume_snapshots: [{name: s}, {name: s}]}}",
         "[" * 5000,
     ],
 )

@@ -18,9 +18,9 @@ from incus_actors.model.instances import ZERO_TIME, Instance, InstanceBackup, In
 from incus_actors.services.instances.snapshots import check_name
 from incus_actors.services.storage.backup_index import (
     OPTIMIZED_HEADER,
+    listed,
     load_yaml,
     mapping,
-    names_in,
     strings,
     text,
     time,
@@ -152,7 +152,7 @@ def load_index(index: bytes, other: bytes = b"") -> InstanceIndex:
     instance = mapping(config.get("container") or config.get("instance"))
     if not instance:
         raise BadRequestError("Invalid backup index: it has no instance")
-    listed, snapshots = names_in(root.get("snapshots")), config.get("snapshots") or []
+    snapshots = config.get("snapshots") or []
     profiles = instance.get("profiles") or []
     if not all(isinstance(found, list) for found in (snapshots, profiles)):
         raise BadRequestError("Invalid backup index")
@@ -168,7 +168,7 @@ def load_index(index: bytes, other: bytes = b"") -> InstanceIndex:
         profiles=tuple(str(profile) for profile in profiles),
         config=_config(instance.get("config")),
         devices=_devices(instance.get("devices")),
-        snapshots=tuple(one for one in (snapshot_of(found, kind) for found in snapshots) if one.name in listed),
+        snapshots=listed(root, (snapshot_of(found, kind) for found in snapshots)),
         type=kind,
     )
 

@@ -215,11 +215,15 @@ class InstanceImportService:
             raise BadRequestError(
                 f'Optimized backup storage driver "{index.backend}" differs from the target storage pool driver "{driver}"'
             )
+        try:
+            architecture = number_of(index.architecture)
+        except ValueError as error:
+            raise BadRequestError(f"Invalid backup index: {error}") from None
         checked = self._creator.check_settings(project, post, target)
         known = ((one.name, (one.config, *one.devices.values())) for one in index.snapshots)
         project_guard.check_snapshots(self._host.database(), project, known)
         origin = Origin(
-            architecture=number_of(index.architecture),
+            architecture=architecture,
             fingerprint=index.config.get("volatile.base_image", ""),
             trigger="",
             volatile=kept_volatile(self._host, index.config, checked),
@@ -347,7 +351,7 @@ def bases_of(idmap: str) -> tuple[int, int]:
             kind: next((int(one["Hostid"]) for one in entries if one[kind] and one["Nsid"] == 0), 0)
             for kind in ("Isuid", "Isgid")
         }
-    except (ValueError, KeyError, TypeError) as error:
+    except (ValueError, KeyError, TypeError, OverflowError, RecursionError) as error:
         raise BadRequestError(f"Invalid id map in the backup: {error}") from None
     if not all(0 <= base < 1 << 32 for base in found.values()):
         raise BadRequestError("Invalid id map in the backup")

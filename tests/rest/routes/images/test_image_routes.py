@@ -63,6 +63,10 @@ async def test_an_upload_names_its_aliases_and_profiles(api):
     ):
         _, operation = await upload(api, unified(b"other"), **wrong)
         assert operation["err"] == text
+    twice = {"X-Incus-Aliases": "alias=q&alias=q"}
+    async with api.session.post("/1.0/images", data=unified(b"other"), headers=twice) as response:
+        assert (await response.json())["error"] == "An alias is given twice"
+    assert (await api("GET", "/1.0/images?recursion=" + "9" * 5000))[0] == 200
     assert len((await api("GET", "/1.0/images"))[1]) == 1
 
 

@@ -152,7 +152,9 @@ class Calls:
             return await _finished(request, response)
         except Exception as failure:
             if request is None or STARTED not in request:
-                answered = answer_to(request or _nobody(call), failure)
+                is_callers = isinstance(failure, ConnectionResetError)  # as in `envelope`: nothing for the log
+                told = BadRequestError(f"The call broke off: {failure}") if is_callers else failure
+                answered = answer_to(request or _nobody(call), told)
                 return Answer(answered.status, {}, cast(bytes, answered.body))
             raise
         finally:

@@ -265,6 +265,14 @@ async def test_a_reader_that_never_reads_holds_up_nobody(member, c, raw):
     assert not raw.socket.poll(0)  # it has given nothing back, so nothing more has come
 
 
+async def test_a_body_that_breaks_off_is_no_failure_of_the_member(raw, caplog):
+    await raw.ask(encode(Hello(VERSION)))
+    raw.socket.send(encode(Call(1, "transaction", more=True)))
+    answer = await raw.ask(encode(Data(1, b"x", end=True, error="any text")))
+    assert answer.status == 400
+    assert not [record for record in caplog.records if record.levelname == "ERROR"]
+
+
 async def test_more_data_than_allowed_ends_it(member, raw):
     """To a handler that doesn't read."""
     await raw.ask(encode(Hello(VERSION)))

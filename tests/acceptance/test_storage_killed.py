@@ -171,8 +171,10 @@ class Rounds:
     def _done(self, making: bool) -> bool:
         """What a plan has not finished yet may look made, and be undone in a moment."""
         member = self.mortals.lab.members[0]
+        if making and member.client.get("/internal/plans"):  # first: it may be undone between the two questions
+            return False
         status = self.kind.there(member, self.doer.name, self.mortals.image)
-        return status in ("Created", "Stopped") and not member.client.get("/internal/plans") if making else not status
+        return status in ("Created", "Stopped") if making else not status
 
     def _again(self, making: bool, where: str) -> None:
         """Run the command until it has done its work; a member may still be coming back."""

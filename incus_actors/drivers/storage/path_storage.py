@@ -154,6 +154,8 @@ class PathStorage(PathTrees):
         """Remove it and its snapshots; never follows links or crosses mounts. Idempotent."""
         for snapshot in await self.snapshots(volume):
             await self.delete_snapshot(volume, snapshot)
+        with contextlib.suppress(OSError):  # it is there, and empty, after a death before the first snapshot had come
+            await on_pool(self._snapshots_of(volume).rmdir)
         await self._discard(self.volume_path(volume), f'volume "{volume.name}"')
 
     async def _discard(self, path: Path, what: str) -> None:

@@ -144,3 +144,11 @@ async def test_a_stream_that_ends_early_leaves_nothing(driver, pool):
         with pytest.raises(DriverError, match="itself is missing"):
             await receiver.keep()
     assert subvolumes(driver, pool) == ["custom/default_v"]
+
+
+async def test_a_volume_whose_first_snapshot_never_came_leaves_no_directory(driver, pool):
+    volume = custom(pool, "v")
+    snapshots = driver.snapshot_path(volume, "s0").parent
+    snapshots.mkdir()
+    await driver.delete_volume(volume)
+    assert not snapshots.exists()

@@ -28,6 +28,7 @@ _SIZE = re.compile(r"(\d+)\s*([A-Za-z]*)")
 #: What to write into a control file to take a limit away.
 _NO_LIMIT = {
     "memory.limit_in_bytes": "-1",
+    "memory.kmem.tcp.limit_in_bytes": "-1",
     "memory.soft_limit_in_bytes": "-1",
     "memory.swappiness": "60",
     "memory.max": "max",
@@ -235,6 +236,8 @@ def _memory(config: Config, machine: Machine, files: dict[str, str]) -> None:
     soft = config.get("limits.memory.enforce") == "soft"
     if version == 1:
         files["memory.soft_limit_in_bytes" if soft else "memory.limit_in_bytes"] = str(value)
+        if not soft:  # this version counts buffers of sockets apart, and only where they have a limit
+            files["memory.kmem.tcp.limit_in_bytes"] = str(value)
     elif version == 2:
         files["memory.high" if soft else "memory.max"] = str(value)
 

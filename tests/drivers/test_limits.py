@@ -77,6 +77,7 @@ def test_taking_limits_away() -> None:
     assert changed_files(old, {"limits.processes": "6"}, MACHINE, "c") == {
         "pids.max": "6",
         "memory.limit_in_bytes": "-1",
+        "memory.kmem.tcp.limit_in_bytes": "-1",
         "cpuset.cpus": "0,1,2,3",
         "cpu.cfs_period_us": "100000",
         "cpu.cfs_quota_us": "-1",

@@ -64,6 +64,7 @@ async def test_limits_are_in_the_control_groups(lxc_machine: Machine) -> None:
         return (directory / (v1 if controller in layout.v1 else v2)).read_text().strip()
 
     assert value("memory", "memory.limit_in_bytes", "memory.max") == str(64 << 20)
+    assert value("memory", "memory.kmem.tcp.limit_in_bytes", "memory.max") == str(64 << 20)
     assert value("pids", "pids.max", "pids.max") == "77"
     assert value("cpuset", "cpuset.cpus", "cpuset.cpus").isdigit()
     for_commands = await lxc_machine.run(spec, "sh", "-c", "ulimit -Sn; ulimit -Hn")

@@ -132,7 +132,7 @@ async def check_start(host: Host, record: InstanceRecord) -> None:
         except BadRequestError as error:
             raise BadRequestError(f'Failed start validation for device "{name}": {error}') from None
     stages = dict.fromkeys(_nics(record), "start")
-    await _check_conflicts(host, record, stages)
+    await _check_conflicts(host, record, stages, had=True)
     devices = _with_hwaddrs(record)  # `incus copy --refresh` gives a copy those of its source
     if own := {devices[name]["hwaddr"] for name in stages if "hwaddr" in devices[name]}:
         twins = (
@@ -167,10 +167,16 @@ def _namesakes(host: Host, record: InstanceRecord) -> list[dict[str, dict[str, s
 
 async def check_change(host: Host, before: InstanceRecord, after: InstanceRecord) -> tuple[Guard, ...]:
     """Return what must still hold when the change is written down. Raises BadRequestError if a new or changed nic of
-    an instance gets in the way of another."""
+    an instance gets in the way of another, or takes what DHCP has given to one."""
     old = _nics(before)
-    changed = {name for name, nic in _nics(after).items() if nic != old.get(name)}
-    return await _check_conflicts(host, after, {name: "update" if name in old else "add" for name in changed})
+    changed = {name: nic for name, nic in _nics(after).items() if nic != old.get(name)}
+    had = all(name in old and nic_conflicts.same_addresses(old[name], nic) for name, nic in changed.items())
+    guards = await _check_conflicts(
+        host, after, {name: "update" if name in old else "add" for name in changed}, had=had
+    )
+    if before.node_id == after.node_id:
+        check_leased(host, before, after)
+    return guards
 
 
 async def commit_change(
@@ -189,7 +195,10 @@ async def commit_change(
     await until_unchanged(attempt, label=transactions.ADDRESSES_TAKEN)
 
 
-async def _check_conflicts(host: Host, record: InstanceRecord, stages: Mapping[str, str]) -> tuple[Guard, ...]:
+async def _check_conflicts(
+    host: Host, record: InstanceRecord, stages: Mapping[str, str], *, had: bool
+) -> tuple[Guard, ...]:
+    """`had`: the addresses are not new to it."""
     if not stages:
         return ()
     wanted = nic_conflicts.static_addresses({name: record.expanded_devices[name] for name in stages})
@@ -213,7 +222,7 @@ async def _check_conflicts(host: Host, record: InstanceRecord, stages: Mapping[s
         for other in found
         if other is not None
         and other.phase is not Phase.DELETING
-        and _counts(host, record, other, starts="start" in stages.values(), confined=confined)
+        and _counts(host, record, other, had=had, confined=confined)
     ]
     networks = {row.name: NetworkFacts(row.name, row.type, row.config_on(host.member_id())) for row in rows}
     nic_conflicts.check_conflicts(record.name, record.expanded_devices, stages, others, networks)
@@ -259,17 +268,17 @@ def _is_anothers(lease: Lease, name: str, hwaddr: str, bridge: NetworkFacts) -> 
     return (lease.hwaddr or lease.claimed_hwaddr) not in ("", hwaddr)
 
 
-def _counts(host: Host, record: InstanceRecord, other: InstanceRecord, *, starts: bool, confined: bool) -> bool:
+def _counts(host: Host, record: InstanceRecord, other: InstanceRecord, *, had: bool, confined: bool) -> bool:
     """Whether an address that another instance has is taken for this one. Each member has a bridge of its own, so only that member's count.
 
     But who shares a bridge with other projects could take their addresses: on the members where theirs may run next, or with instances that
     never run. So a restricted project's instances leave alone what others have on any member, and of two projects' instances the older one
-    starts, unless the other runs.
+    goes on with what it `had`, unless the other runs.
     """
     here = other.node_id == record.node_id
     if other.project == record.project:
         return here
-    if starts and other.id > record.id:
+    if had and other.id > record.id:
         return here and host.status(other) is not RunStatus.STOPPED
     return here or confined
 

@@ -54,7 +54,6 @@ class Updates:
         if before.stateful:
             check_state_kept(before.name, before.expanded_devices, devices)
         free = await nics.check_change(self._host, before, after)
-        nics.check_leased(self._host, before, after)
         running = self._host.status(before) in (RunStatus.RUNNING, RunStatus.FROZEN)
         if running:
             check_hotplug(before.expanded_devices, message.devices)

@@ -30,6 +30,11 @@ def static_addresses(devices: Devices) -> set[str]:
     return {address for device in devices.values() for address in _addresses(device)}
 
 
+def same_addresses(old: Device, new: Device) -> bool:
+    """Return whether a nic is where it was, with the addresses that it had."""
+    return all(old.get(key) == new.get(key) for key in (*ADDRESS_KEYS, "network", "nictype", "parent"))
+
+
 def check_conflicts(
     instance: str, devices: Devices, stages: Mapping[str, str], others: Iterable[Devices], networks: Networks
 ) -> None:

@@ -12,9 +12,11 @@ from datetime import UTC, datetime
 from functools import partial
 from typing import TYPE_CHECKING
 
+from msgspec.structs import replace
+
 from incus_actors import lazy
 from incus_actors.actors.host import Host, check_usable, source_of
-from incus_actors.actors.instances import disks
+from incus_actors.actors.instances import disks, nics
 from incus_actors.actors.plans.plans import Plans, busy
 from incus_actors.actors.runtime.ref import AskError
 from incus_actors.actors.runtime.system import ActorSystem
@@ -326,8 +328,10 @@ class InstanceSnapshotService:
                 now = self._host.record(record.id)
                 devices = await snapshot_plans.restored_devices(self._host, now, found)
                 room = self._check_allowed(record.id, found, devices)
-                await disks.look(self._host, project, now.expanded_devices, expand_devices(now.layers, devices))
-                here = joined(instance_transactions.still_here(record.id, record.node_id), room)
+                after = replace(now, expanded_devices=expand_devices(now.layers, devices))
+                await disks.look(self._host, project, now.expanded_devices, after.expanded_devices)
+                free = Transaction((), await nics.check_change(self._host, now, after))
+                here = joined(instance_transactions.still_here(record.id, record.node_id), room, free)
                 await self._plans.begin(plan, here, plan_transactions.snapshots_alone(record.id))
 
             await until_unchanged(begin)

@@ -16,7 +16,13 @@ from incus_actors.actors.instances.messages import ProfilesChanged, Start, Stop
 from incus_actors.drivers.base import RunStatus
 from incus_actors.drivers.networks.dnsmasq import Lease
 from incus_actors.errors import ApiError, BadRequestError
-from incus_actors.model.instances import InstancePatch, InstancePost, InstanceSource, InstancesPost
+from incus_actors.model.instances import (
+    InstancePatch,
+    InstancePost,
+    InstanceSnapshotsPost,
+    InstanceSource,
+    InstancesPost,
+)
 from incus_actors.tasks import spawn
 
 pytestmark = pytest.mark.skipif(os.geteuid() != 0, reason="unpacks images with owners: run as root")
@@ -226,6 +232,29 @@ async def test_a_restricted_project_takes_no_address_that_others_were_given(nics
     ref = await machine.server.actors.ref(INSTANCES_PATH).ask(ActorFor(second), deadline_s=5)
     with pytest.raises(BadRequestError, match=r'start validation .*"10\.0\.0\.3" is in use by another instance'):
         await ref.ask(Start(), deadline_s=5)
+
+
+async def test_a_restore_takes_no_address_that_another_has_got_since(nics_machine):
+    """The older instance starts: so a tenant's snapshot took the address of another project's instance, which started no more."""
+    machine, nic = nics_machine, {"type": "nic", "network": "b1"}
+    fixed = {**nic, "ipv4.address": "10.0.0.9"}
+    await machine.create("thief", devices={"eth0": fixed})
+    await machine.instances.snapshots.create("default", "thief", InstanceSnapshotsPost(name="s"))
+    await machine.instances.life.patch(
+        "default", "thief", InstancePatch(devices={"eth0": {**nic, "ipv4.address": "10.0.0.8"}})
+    )
+    await machine.create("victim", devices={"eth0": fixed})
+    with pytest.raises(BadRequestError, match="already defined on another NIC"):
+        await machine.instances.snapshots.restore("default", "thief", "s")
+
+
+async def test_a_younger_instance_of_another_project_keeps_nobody_from_changing_his_nic(nics_machine):
+    machine, nic = nics_machine, {"type": "nic", "network": "b1", "ipv4.address": "10.0.0.9"}
+    await machine.execute("INSERT INTO projects (id, name, description) VALUES (2, 'tenant', '')", topic="projects")
+    for name in ("victim", "thief"):
+        await machine.create(name, devices={"eth0": nic})
+    await machine.execute("UPDATE instances SET project_id = 2 WHERE name = 'thief'")
+    await machine.instances.life.patch("default", "victim", InstancePatch(devices={"eth0": {**nic, "name": "lan"}}))
 
 
 async def test_of_two_that_are_given_one_address_at_the_same_moment_only_one_gets_it(nics_machine):

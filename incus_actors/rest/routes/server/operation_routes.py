@@ -120,7 +120,7 @@ def _timeout_of(request: web.Request) -> float | None:
         seconds = int(text)
     except ValueError:
         raise MemberError(f'strconv.Atoi: parsing "{text}": invalid syntax') from None  # Incus' status and words
-    return None if seconds < 0 else float(seconds)
+    return None if seconds < 0 else float(min(seconds, 1 << 31))
 
 
 async def wait_operation(request: web.Request) -> web.StreamResponse:

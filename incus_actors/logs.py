@@ -15,6 +15,8 @@ from pathlib import Path
 
 RECORD_CHARACTERS_MAX = 16 << 10
 _PLAIN = frozenset(vars(logging.makeLogRecord({}))) | {"message", "asctime", "taskName"}
+#: Errors repeat what callers gave: none of it may look like a line of its own, or steer a terminal.
+_HARMLESS = {code: f"\\x{code:02x}" for code in (*range(32), *range(127, 160)) if code != 9} | {10: "\n\t"}
 
 
 def _fields(record: logging.LogRecord) -> dict[str, object]:
@@ -40,7 +42,7 @@ class TextFormatter(logging.Formatter):
         fields = "".join(f" {name}={value!r}" for name, value in _fields(record).items())
         line = f"{_moment(record)} [{record.levelname.lower()}] {record.getMessage()}{fields}"
         text = f"{line}\n{self.formatException(record.exc_info)}" if record.exc_info else line
-        return _short(text)
+        return _short(text).translate(_HARMLESS)
 
 
 class JsonFormatter(logging.Formatter):

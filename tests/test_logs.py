@@ -53,6 +53,12 @@ def test_nonsense_of_strangers_is_no_news(tmp_path: Path) -> None:
     assert (tmp_path / "log").stat().st_size < 20_000
 
 
+def test_nobody_forges_a_line(tmp_path: Path) -> None:
+    logs.configure(level=logging.INFO, log_format="text", logfile=tmp_path / "log")
+    logging.getLogger("x").info("no such name: %s", "a\n2026-01-01 [error] b\r\x1b\0")
+    assert (tmp_path / "log").read_text().splitlines()[1:] == ["\t2026-01-01 [error] b\\x0d\\x1b\\x00"]
+
+
 def test_json_lines(tmp_path: Path) -> None:
     first, second = (json.loads(line) for line in written(tmp_path / "log", "json").splitlines())
     assert (first["event"], first["level"], first["member"]) == ("joined m2", "info", 2)

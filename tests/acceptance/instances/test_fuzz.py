@@ -258,7 +258,7 @@ class Run:
 def tracebacks(lab: LabCluster) -> Iterator[str]:
     """Each with the line before it."""
     for member in lab.members:
-        yield from re.findall(r".*\nTraceback \(most.*\n(?: .*\n)*.*", member.log.read_text(errors="replace"))
+        yield from re.findall(r".*\n\t?Traceback \(most.*\n(?:\t? .*\n)*.*", member.log.read_text(errors="replace"))
 
 
 async def test_nothing_surprises_a_cluster(fresh_cluster: LabCluster, incus_on, unified: Path, tmp_path: Path) -> None:

@@ -178,8 +178,11 @@ class GuardedInstances:
             if record is None:
                 # Its row has gone, or has another name: whoever begins it anew must not find it.
                 _log.warning("%s ran here, and is no instance any more", on_disk)
-                await self._groups.kill(on_disk)
-                await self._groups.remove(on_disk)
+                try:
+                    await self._groups.kill(on_disk)
+                    await self._groups.remove(on_disk)
+                except DriverError as error:  # frozen or dying, it is in the way of its namesake only
+                    _log.warning("%s is left until the next start of the daemon: %s", on_disk, error)
                 continue
             line = found[record.id] = lines.get(self._groups.file(on_disk), UNKNOWN)
             spec = self._host.status_spec(record)

@@ -25,6 +25,7 @@ from incus_actors.clock import moment
 from incus_actors.domain.leases.holder import Holder, Keep
 from incus_actors.domain.leases.settings import Settings
 from incus_actors.drivers import guard
+from incus_actors.drivers.base import DriverError
 from incus_actors.errors import UnavailableError
 from incus_actors.tasks import spawn
 
@@ -172,3 +173,19 @@ async def test_the_next_daemon_asks_for_contact_though_nothing_here_has_a_line(
     instances = GuardedInstances(host, groups)
     assert (await instances.find())[FREE.id] is None
     assert instances.answers
+
+
+async def test_what_cannot_be_killed_keeps_nobody_else_from_running(
+    groups: Files, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """The actor failed for ever over a deleted instance's group, and its member started nothing."""
+
+    async def refuse(name: str) -> None:
+        raise DriverError(f"{name} can't be killed")
+
+    (await running(groups)).close()
+    monkeypatch.setattr(guarded.queries, "all_of", lambda _snapshot: [FREE])
+    monkeypatch.setattr(groups, "kill", refuse)
+    database = SimpleNamespace(snapshot=nullcontext)
+    host: Any = SimpleNamespace(database=lambda: database, status_spec=lambda record: record)
+    assert await GuardedInstances(host, groups).find() == {FREE.id: None}

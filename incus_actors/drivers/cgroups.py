@@ -23,6 +23,7 @@ from msgspec import Struct, field
 
 from incus_actors.drivers.base import DriverError
 from incus_actors.drivers.commands import feed
+from incus_actors.drivers.processes import read_small
 
 P = ParamSpec("P")
 R = TypeVar("R")
@@ -106,7 +107,7 @@ def read_int(path: Path | None, default: int = -1) -> int:
     if path is None:
         return default
     try:
-        text = path.read_text().strip()
+        text = read_small(path).strip()
     except OSError:
         return default
     if text == "max":
@@ -172,7 +173,7 @@ def is_frozen(layout: CgroupLayout, path: str) -> bool:
     """Return whether the group is frozen (or on its way there)."""
     if "freezer" in layout.v1:
         try:
-            return (layout.v1["freezer"] / path / "freezer.state").read_text().strip() in {"FROZEN", "FREEZING"}
+            return read_small(f"{layout.v1['freezer']}/{path}/freezer.state").strip() in {"FROZEN", "FREEZING"}
         except OSError:
             return False
     return layout.v2 is not None and read_int(layout.v2 / path / "cgroup.freeze", 0) == 1

@@ -43,10 +43,22 @@ class ProcessStat(Struct, frozen=True):
     rss_bytes: int
 
 
+def read_small(path: Path | str) -> str:
+    """Return a file of /proc or /sys that has at most a page, or its beginning. Raises OSError.
+
+    Three system calls where `read_text` makes seven, and each hands the interpreter to another thread: a list reads ten files for an instance.
+    """
+    descriptor = os.open(path, os.O_RDONLY)
+    try:
+        return os.read(descriptor, 4096).decode(errors="replace")
+    finally:
+        os.close(descriptor)
+
+
 def stat_of(pid: int) -> ProcessStat | None:
     """Return None if there is no such process."""
     try:
-        text = (_PROC / str(pid) / "stat").read_text()
+        text = read_small(_PROC / f"{pid}/stat")
     except (OSError, ValueError):
         return None
     fields = text[text.rindex(")") + 2 :].split()
@@ -121,7 +133,7 @@ def boot_id() -> str:
 @functools.cache
 def memory_total_bytes() -> int:
     """Return the machine's memory."""
-    for line in (_PROC / "meminfo").read_text().splitlines():
+    for line in read_small(_PROC / "meminfo").splitlines():
         if line.startswith("MemTotal:"):
             return int(line.split()[1]) * 1024
     return 0

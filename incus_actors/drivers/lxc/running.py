@@ -105,7 +105,7 @@ class RunningContainer:
         def ask() -> tuple[NamespaceNetwork, dict[str, NetworkInterface]]:
             network = before or NamespaceNetwork(init.pid)
             try:
-                if not init.alive():  # its number may be another process' by now
+                if before is None and not init.alive():  # its number may be another process' by now
                     raise ProcessLookupError(init.pid)
                 return network, network.interfaces()
             except BaseException:

@@ -193,6 +193,9 @@ class Cgroups:
     def end_all(self, _layout: object, group: str) -> None:
         """Do nothing."""
 
+    def thaw_below(self, _layout: object, group: str) -> None:
+        """Do nothing: no simulated instance freezes groups of its own."""
+
     def remove(self, _layout: object, group: str, *, kill: bool) -> list[str]:
         """Return what could not be removed."""
         if _kernel().within(group):

@@ -42,6 +42,7 @@ from incus_actors.drivers.storage.pool_threads import on_pool
 from incus_actors.drivers.storage.specs import PoolSpec, VolumeSpec
 from incus_actors.errors import ApiError, BadRequestError, ConflictError, NotFoundError, UnavailableError
 from incus_actors.model.caller import Caller
+from incus_actors.model.config_values import parse_size
 from incus_actors.model.lifecycle import Lifecycle
 from incus_actors.model.phases import OF_VERB, Phase
 from incus_actors.model.transaction import Guard, Outcome, Transaction
@@ -338,12 +339,15 @@ class Host(Struct, dict=True):
         networks = self.networks(record.project)
         project = project_of(self.database(), record.project)
         held = project is not None and restricted(project.config)
+        memory_bytes = _memory_bytes(project.config) if project and held else 0
         if held and self.networks_project(record.project) == DEFAULT_PROJECT:
             devices = {name: nic_filters.among_strangers(device, networks) for name, device in devices.items()}
         filtered = {
             name: nic_filters.filled(name, device, networks, record.expanded_config) for name, device in devices.items()
         }
-        return replace(spec, devices=nics.resolved(filtered, networks), restricted=held)
+        return replace(
+            spec, devices=nics.resolved(filtered, networks), restricted=held, project_memory_bytes=memory_bytes
+        )
 
     def spec_or_less(self, record: InstanceRecord) -> InstanceSpec:
         """Return the same for a stop, which must be possible without a pool or a root disk, too."""
@@ -387,6 +391,13 @@ class Host(Struct, dict=True):
             type=record.type,
             stateful=record.stateful,
         )
+
+
+def _memory_bytes(project: Mapping[str, str]) -> int:
+    try:
+        return parse_size(project.get("limits.memory") or "0")
+    except ValueError as error:
+        raise BadRequestError(f"limits.memory of its project: {error}") from error
 
 
 @lru_cache(maxsize=4096)

@@ -125,6 +125,7 @@ class InstanceSpec(Struct, frozen=True):
     idmap: tuple[IdMapEntry, ...] = ()
     type: str = "container"  #: chooses the driver
     restricted: bool = False  #: so is its project: root inside is to be held to its limits
+    project_memory_bytes: int = 0  #: what all instances of that restricted project may have; 0: no limit
     stateful: bool = False  #: it goes on with the memory that its volume has
 
     @property

@@ -158,6 +158,11 @@ def counters(layout: CgroupLayout, path: str) -> Counters:
     return Counters(processes, usage, peak, limit, swap, swap_peak, _cpu_ns(layout, path))
 
 
+def memory_limit_file(layout: CgroupLayout) -> str:
+    """Return the name of the file with a group's hard limit of memory."""
+    return "memory.limit_in_bytes" if "memory" in layout.v1 else "memory.max"
+
+
 def _cpu_ns(layout: CgroupLayout, path: str) -> int:
     if "cpuacct" in layout.v1:
         return read_int(layout.v1["cpuacct"] / path / "cpuacct.usage")

@@ -19,8 +19,10 @@ import stuck_kit
 from cluster_kit import until
 
 from incus_actors.drivers import cgroups
+from incus_actors.drivers.base import InstanceSpec
 from incus_actors.drivers.cgroups import CgroupLayout
 from incus_actors.drivers.lxc.lease_groups import LeaseGroups
+from incus_actors.drivers.lxc.project_groups import ProjectGroups
 from incus_actors.tasks import spawn
 
 #: Where the kernel's groups of version 2 are, beside those of version 1 or alone.
@@ -35,6 +37,11 @@ cgroup /c/systemd cgroup rw,name=systemd 0 0
 cgroup /c/net cgroup rw,net_cls 0 0
 cgroup2 /c/unified cgroup2 rw 0 0
 """
+
+
+def lease_groups(layout: cgroups.CgroupLayout, parent: str, directory: Path) -> LeaseGroups:
+    host = SimpleNamespace(layout=layout, parent=parent, lxc_path=directory, projects=ProjectGroups(layout, parent))
+    return LeaseGroups(host)  # type: ignore[arg-type]
 
 
 def test_a_mixed_machine() -> None:
@@ -259,7 +266,7 @@ async def test_who_goes_from_group_to_group_is_killed_too(tmp_path: Path, monkey
 
     monkeypatch.setattr(cgroups, "set_frozen", set_frozen)
     try:
-        await LeaseGroups(SimpleNamespace(layout=layout, parent="p", lxc_path=tmp_path)).kill("x")  # type: ignore[arg-type]
+        await lease_groups(layout, "p", tmp_path).kill("x")
         assert hidden.poll() == -signal.SIGKILL
     finally:
         hidden.kill()
@@ -306,8 +313,8 @@ HIERARCHIES = pytest.mark.parametrize(
 async def test_what_the_guard_has_frozen_does_nothing_more(layout: CgroupLayout, tmp_path: Path) -> None:
     """Not when the container's root thaws its own group, nor between the signal and its end (L15)."""
     parent = f"incus-actors-test-{uuid.uuid4().hex}"
-    groups = LeaseGroups(SimpleNamespace(layout=layout, parent=parent, lxc_path=tmp_path))  # type: ignore[arg-type]
-    groups.make("x")
+    groups = lease_groups(layout, parent, tmp_path)
+    groups.make(InstanceSpec("x", "default", tmp_path, tmp_path, tmp_path))
     outer, inner, counted = f"{parent}/g-x", f"{parent}/g-x/c-x", tmp_path / "counted"
     (layout.roots()[0] / inner).mkdir()
     counter = subprocess.Popen(["sh", "-c", f"while :; do echo >> {counted}; done"])
@@ -333,8 +340,8 @@ async def test_what_the_guard_has_frozen_does_nothing_more(layout: CgroupLayout,
 async def test_who_cant_be_frozen_is_killed(layout: CgroupLayout, tmp_path: Path) -> None:
     """He waited for a file system of the instance's own, which stood still: what others had taken over was never ended."""
     parent = f"incus-actors-test-{uuid.uuid4().hex}"
-    groups = LeaseGroups(SimpleNamespace(layout=layout, parent=parent, lxc_path=tmp_path))  # type: ignore[arg-type]
-    groups.make("x")
+    groups = lease_groups(layout, parent, tmp_path)
+    groups.make(InstanceSpec("x", "default", tmp_path, tmp_path, tmp_path))
     stuck = subprocess.Popen([sys.executable, stuck_kit.__file__, str(tmp_path)], stdout=subprocess.PIPE)
     try:
         await asyncio.to_thread(stuck_kit.wait_for, tmp_path / "held")

@@ -61,9 +61,9 @@ class Files:
     def there(self) -> list[str]:
         return sorted(path.name.removeprefix("g-") for path in self.directory.glob("g-*"))
 
-    def make(self, disk_name: str) -> None:
-        self.file(disk_name).parent.mkdir(parents=True, exist_ok=True)
-        self.file(disk_name).write_text("FROZEN")
+    def make(self, spec: InstanceSpec) -> None:
+        self.file(spec.disk_name).parent.mkdir(parents=True, exist_ok=True)
+        self.file(spec.disk_name).write_text("FROZEN")
 
     async def kill(self, disk_name: str) -> None:
         assert self.says(disk_name) == "FROZEN"

@@ -91,7 +91,7 @@ SEEN_IN: list[tuple[Broken, Callable[[], None]]] = [
             "a container is in the group that the guard freezes",
             (
                 "incus_actors.drivers.lxc.host:LxcHost.group",
-                "container_group(outer if leased else self.parent, spec)",
+                "container_group(outer if leased else above, spec)",
                 "outer",
             ),
         ),

@@ -44,7 +44,7 @@ class Groups(Protocol):
     def there(self) -> list[str]:
         """Return all that are."""
 
-    def make(self, disk_name: str) -> None:
+    def make(self, spec: InstanceSpec) -> None:
         """Have its group, frozen."""
 
     async def kill(self, disk_name: str) -> None:
@@ -96,7 +96,7 @@ class GuardedInstances:
     async def take(self, record: InstanceRecord, spec: InstanceSpec, line: Line) -> dict[int, str]:
         """Have a group for an instance that is about to start; return why the guard doesn't know its line, by instance."""
         on_disk, wanted = disk_name(record.project, record.name), self._groups.nics_wanted(spec)
-        self._groups.make(on_disk)
+        self._groups.make(spec)
         self._known[record.id] = _Known(on_disk, self._groups.file(on_disk), spec, wanted)
         return await self.tell({record.id: line})
 

@@ -24,7 +24,7 @@ LONG_S = 4.0  #: for one page of memory
 #: Where a thread sleeps that waits for a page of its memory.
 _WAITS = re.compile(r"fault|folio|page|fuse|request_wait")
 #: The group of an instance, and its name: others have programs in containers, too.
-_GROUP = re.compile(r"/incus-actors-[^/\n]+/(?:g-[^/\n]+/)?c-([^/\n]+)")
+_GROUP = re.compile(r"/incus-actors-[^/\n]+/(?:p-[^/\n]+/)?(?:g-[^/\n]+/)?c-([^/\n]+)")
 #: It does so within one of the calls that have the lock meanwhile, or has a ring of the kernel's make one.
 #: From Linux 6.15 on who lists /sys keeps everybody from making anything there.
 _HOLDS = re.compile(

@@ -141,6 +141,7 @@ class LxcDriver:
                 cgroups.bound(self._host.layout, running.group)
             lxc_disks.note_started(given)
             try:
+                await self._host.projects.limit(spec)
                 await throttles.apply(self._host.layout, running.group, {}, await on_pool(throttles.wanted, spec))
                 await lxc_devices.begun(spec, running.init.pid)
             except DriverError:
@@ -227,6 +228,7 @@ class LxcDriver:
             except (OSError, DriverError) as error:
                 log.warning("%s: its limits can't be written: %s", spec.name, error)
                 raise DriverError("setting cgroup item for the container failed") from error
+            await self._host.projects.limit(spec)
             old, new = await on_pool(throttles.wanted, running.spec), await on_pool(throttles.wanted, spec)
             await throttles.apply(self._host.layout, running.group, old, new)
             running.spec = spec

@@ -14,6 +14,7 @@ import signal
 import subprocess
 import time
 from collections.abc import AsyncIterator, Iterator, Mapping
+from itertools import product
 from pathlib import Path
 
 from incus_actors import lazy
@@ -22,6 +23,7 @@ from incus_actors.drivers.base import DriverError, InstanceSpec, RunState, RunSt
 from incus_actors.drivers.child import Child, run_helper
 from incus_actors.drivers.commands import program, run
 from incus_actors.drivers.lxc.guard_process import run_directory
+from incus_actors.drivers.lxc.project_groups import ProjectGroups
 from incus_actors.drivers.rootfs import RootfsOwners
 
 with lazy.imports():
@@ -57,6 +59,7 @@ class LxcHost:
         self.lxc_path = run_directory(directory)
         self.parent = f"incus-actors-{self.lxc_path.name}"  # several daemons on one machine must not meet
         self.layout = cgroups.detect()
+        self.projects = ProjectGroups(self.layout, self.parent)
         self.owners = RootfsOwners()
         self.starts: list[Path] = []  #: the directories of the instances that start just now
 
@@ -75,18 +78,19 @@ class LxcHost:
 
     def group(self, spec: InstanceSpec) -> str:
         """Return the control group of an instance's processes: within that of its lease, if it is under one."""
-        outer = lease_group(self.parent, spec.disk_name)
+        above = self.projects.above(spec.disk_name)
+        outer = lease_group(above, spec.disk_name)
         freezer = self.layout.directory("freezer", outer)
         leased = freezer is not None and freezer.is_dir()
-        return container_group(outer if leased else self.parent, spec)
+        return container_group(outer if leased else above, spec)
 
     def groups(self) -> frozenset[str]:
         """Return the names, as on disk, of the instances that have a control group of any kind."""
         found: set[str] = set()
-        for root in self.layout.roots():
+        for root, above in product(self.layout.roots(), [self.parent, *self.projects.there()]):
             with contextlib.suppress(FileNotFoundError):
-                found.update(group.name for group in (root / self.parent).iterdir())
-        return frozenset(name.partition("-")[2] for name in found)
+                found.update(group.name for group in (root / above).iterdir())
+        return frozenset(name[2:] for name in found if name.startswith(("c-", "f-", "g-", "m-")))
 
     async def state_of(self, running: RunningContainer) -> RunState:
         """Return what the control groups, /proc and the network namespace say."""
@@ -179,7 +183,10 @@ class LxcHost:
         """Remove what the last instance leaves: the parent group and liblxc's directories, if empty."""
         if self.starts:
             return
-        for group in (f"{self.parent}/pivot", self.parent):
+        projects = self.projects.there()
+        if projects and self.groups():
+            return
+        for group in (*projects, f"{self.parent}/pivot", self.parent):
             cgroups.remove_if_empty(self.layout, group)
         for empty in (_LOCKS / str(self.lxc_path).lstrip("/"), self.lxc_path):
             with contextlib.suppress(OSError):
@@ -203,10 +210,13 @@ class LxcHost:
 
     async def facts(self, spec: InstanceSpec) -> LxcMachine:
         """Return what the configuration of this instance depends on."""
+        idmapped_mounts = not spec.privileged and await self.owners.idmapped_mounts(spec.volume_dir)
+        await self.projects.limit(spec)
+        self.projects.make(spec)
         return LxcMachine(
             machine=self.machine(),
             idmap=() if spec.privileged else idmap.default_idmap(),
-            idmapped_mounts=not spec.privileged and await self.owners.idmapped_mounts(spec.volume_dir),
+            idmapped_mounts=idmapped_mounts,
             cgroup_parent=self.parent,
             group=self.group(spec),
             seccomp_file=spec.instance_dir / "seccomp",
@@ -232,7 +242,7 @@ class LxcHost:
     def files_memory(self, spec: InstanceSpec) -> Path | None:
         """Return the file by which a helper at a container's files enters a group that has as much memory as the container: what it writes
         into a tmpfs there is charged to the writer. None if that isn't in a restricted project, or has no limit. Raises DriverError."""
-        group = files_group(self.parent, spec)
+        group = self._files_group(spec)
         directory = self.layout.directory("memory", group)
         limit = cgroups.counters(self.layout, self.group(spec)).memory_limit_bytes
         if directory is None or not limit or not spec.restricted:
@@ -240,14 +250,14 @@ class LxcHost:
         try:
             directory.mkdir(exist_ok=True)
             if not cgroups.counters(self.layout, group).memory_limit_bytes:  # it is new
-                (directory / self._memory_limit).write_text(str(limit))
+                (directory / cgroups.memory_limit_file(self.layout)).write_text(str(limit))
         except OSError as error:
             raise DriverError(f"The memory for the files of {spec.name} can't be limited: {error}") from error
         return directory / "cgroup.procs"
 
     async def write_limits(self, running: RunningContainer, files: Mapping[str, str]) -> None:
         """Write limits of a running container; that of its memory holds for `files_memory`, too. Raises DriverError, OSError."""
-        group, name = files_group(self.parent, running.spec), self._memory_limit
+        group, name = self._files_group(running.spec), cgroups.memory_limit_file(self.layout)
         directory = self.layout.directory("memory", group)
         if name in files and directory is not None and directory.is_dir():
             await cgroups.write_limits(self.layout, group, {name: files[name]})
@@ -256,13 +266,13 @@ class LxcHost:
                 raise DriverError("files that were pushed into its memory need more")
         await cgroups.write_limits(self.layout, running.group, files)
 
-    @property
-    def _memory_limit(self) -> str:
-        return "memory.limit_in_bytes" if "memory" in self.layout.v1 else "memory.max"
+    def _files_group(self, spec: InstanceSpec) -> str:
+        return files_group(self.projects.above(spec.disk_name), spec)
 
     async def remove_groups(self, spec: InstanceSpec, *, kill: bool = False) -> None:
         """Remove the groups of an instance that does not run. Raises DriverError if the kernel will not."""
-        groups = (self.group(spec), monitor_group(self.parent, spec), files_group(self.parent, spec))
+        of_files = {self._files_group(spec), files_group(self.parent, spec)}  # also from before its project had a group
+        groups = (self.group(spec), monitor_group(self.parent, spec), *of_files)
         if not any(os.access(f"{root}/{group}", os.F_OK) for root in self.layout.roots() for group in groups):
             return
         for group in groups:

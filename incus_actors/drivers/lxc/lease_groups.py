@@ -42,8 +42,11 @@ class LeaseGroups:
         self.directory = host.lxc_path
         self.table = table(host.lxc_path)
 
+    def _group(self, disk_name: str) -> str:
+        return config.lease_group(self._host.projects.above(disk_name), disk_name)
+
     def _freezer(self, disk_name: str) -> Path | None:
-        return self._host.layout.directory("freezer", config.lease_group(self._host.parent, disk_name))
+        return self._host.layout.directory("freezer", self._group(disk_name))
 
     def file(self, disk_name: str) -> Path:
         """Return the file by which the guard freezes an instance. Raises DriverError where there is no freezer."""
@@ -59,18 +62,22 @@ class LeaseGroups:
 
     def there(self) -> list[str]:
         """Return the names of all that have such a group."""
-        parent = self._host.layout.directory("freezer", self._host.parent)
-        if parent is None or not parent.is_dir():
-            return []
-        return sorted(path.name.removeprefix(_PREFIX) for path in parent.iterdir() if path.name.startswith(_PREFIX))
+        names: list[str] = []
+        for above in (self._host.parent, *self._host.projects.there()):
+            directory = self._host.layout.directory("freezer", above)
+            if directory is not None and directory.is_dir():
+                names += [path.name for path in directory.iterdir()]
+        return sorted(name.removeprefix(_PREFIX) for name in names if name.startswith(_PREFIX))
 
-    def make(self, disk_name: str) -> None:
+    def make(self, spec: InstanceSpec) -> None:
         """Have the group, frozen if it is new: whatever is started in it runs only when the guard says so. Raises DriverError."""
+        self._host.projects.make(spec)
+        disk_name = spec.disk_name
         file = self.file(disk_name)
         try:
-            file.parent.parent.mkdir(exist_ok=True)
+            file.parent.parent.mkdir(parents=True, exist_ok=True)
             file.parent.mkdir()
-            cgroups.set_frozen(self._host.layout, config.lease_group(self._host.parent, disk_name), True)
+            cgroups.set_frozen(self._host.layout, self._group(disk_name), True)
         except FileExistsError:
             return
         except OSError as error:
@@ -78,16 +85,14 @@ class LeaseGroups:
 
     def is_frozen(self, disk_name: str) -> bool:
         """Return whether the guard has frozen an instance."""
-        return self.has(disk_name) and cgroups.is_frozen(
-            self._host.layout, config.lease_group(self._host.parent, disk_name)
-        )
+        return self.has(disk_name) and cgroups.is_frozen(self._host.layout, self._group(disk_name))
 
     async def kill(self, disk_name: str) -> None:
         """End every process of a frozen instance without letting it do anything more: the signal is there before the thaw.
 
         Raises DriverError.
         """
-        layout, group = self._host.layout, config.lease_group(self._host.parent, disk_name)
+        layout, group = self._host.layout, self._group(disk_name)
         killed = False
         try:
             async with asyncio.timeout(END_S):
@@ -127,7 +132,7 @@ class LeaseGroups:
     async def remove(self, disk_name: str) -> None:
         """Remove the group of an instance that has ended. Raises DriverError if something is left in it."""
         if self.has(disk_name):
-            group = config.lease_group(self._host.parent, disk_name)
+            group = self._group(disk_name)
             left = await cgroups.in_thread(cgroups.remove, self._host.layout, group, kill=False)
             if left:
                 raise DriverError(f"Control groups of {disk_name} could not be removed: {', '.join(left)}")

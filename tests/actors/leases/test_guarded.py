@@ -29,7 +29,9 @@ from incus_actors.drivers.base import DriverError
 from incus_actors.errors import UnavailableError
 from incus_actors.tasks import spawn
 
-BOUND, FREE = (SimpleNamespace(id=number, project="default", name=f"c{number}") for number in (1, 2))
+BOUND, FREE = (
+    SimpleNamespace(id=number, project="default", name=f"c{number}", disk_name=f"c{number}") for number in (1, 2)
+)
 
 
 @pytest.fixture
@@ -99,13 +101,17 @@ async def test_the_guard_knows_a_nic_before_it_is_made(groups: Files, monkeypatc
         return {}
 
     monkeypatch.setattr(guard.Guard, "hold", hold)
-    monkeypatch.setattr(groups, "nics_wanted", lambda names: tuple(map(guard.GuardedNic, names)))
+    monkeypatch.setattr(groups, "nics_wanted", lambda spec: tuple(map(guard.GuardedNic, spec.nics)))
+
+    def having(*nics: str) -> Any:
+        return SimpleNamespace(disk_name="c1", nics=nics)
+
     keeper, holder = LeaseKeeper(without_quorum(), None, groups, None), Holder(1, lambda: "token")  # type: ignore[arg-type]
     keeper._holder, holder.lines[BOUND.id] = holder, line
-    await keeper._prepare(holder, BOUND, ["veth0"], line, wanted=True)
+    await keeper._prepare(holder, BOUND, having("veth0"), line, wanted=True)
     for _ in range(2):
-        await keeper.expect(BOUND.id, ["veth0", "veth1"])
-    await keeper.expect(FREE.id, ["veth2"])
+        await keeper.expect(BOUND.id, having("veth0", "veth1"))
+    await keeper.expect(FREE.id, having("veth2"))
     assert told == [(line, ["veth0"]), (line, ["veth0", "veth1"])]
 
 

@@ -126,7 +126,7 @@ async def test_what_root_has_frozen_inside_ends_too(lxc_machine: Machine, leased
     assert isinstance(driver, LxcDriver)
     spec, layout = await lxc_machine.create("g1-stubborn"), driver._host.layout
     if leased:
-        driver.leases.make(spec.disk_name)
+        driver.leases.make(spec)
         cgroups.set_frozen(layout, lease_group(driver._host.parent, spec.disk_name), False)
     await driver.start(spec)
     inner = f"{driver._host.group(spec)}/own"
@@ -192,7 +192,7 @@ async def test_under_a_lease_it_runs_only_while_its_guard_lets_it(lxc_machine: M
     driver, name = lxc_machine.driver, "g1-lease"
     assert isinstance(driver, LxcDriver)
     spec, groups = await lxc_machine.create(name), driver.leases
-    groups.make(name)
+    groups.make(spec)
     starting = spawn(driver.start(spec), name="a start that comes late")
     layout, parent = driver._host.layout, driver._host.parent
     await until(lambda: list(cgroups.processes(layout, f"{parent}/g-{name}")))

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import contextlib
 import shutil
 import subprocess
 import tempfile
@@ -16,6 +17,7 @@ from incus_actors.drivers import cgroups, processes
 from incus_actors.drivers.base import (
     DriverError,
     IdMapEntry,
+    InstanceBusyError,
     InstanceSpec,
 )
 from incus_actors.errors import BadRequestError
@@ -207,3 +209,34 @@ def limits_of(spec: InstanceSpec) -> list[str]:
         for file in sorted(group.glob("blkio.throttle.*_device")):
             found += [line[line.index(" ") :] for line in file.read_text().splitlines()]
     return found
+
+
+async def test_memory_that_outlives_its_container_counts_for_the_project(lxc_machine: Machine) -> None:
+    driver = lxc_machine.driver
+    leases = driver.leases  # type: ignore[attr-defined]
+    earlier = await lxc_machine.create("g1-earlier")
+    await driver.start(earlier)
+    spec = replace(await lxc_machine.create("g1-giver", limits_memory="48MiB"), project_memory_bytes=56 << 20)
+    fill = ("sh", "-c", "mount -t tmpfs none /mnt && dd if=/dev/zero of=/mnt/gift bs=1M count=32")
+    state = await driver.start(spec)
+    assert (await lxc_machine.run(spec, *fill))[0] == 0
+    with Path(f"/proc/{state.init_pid}/root/mnt/gift").open("rb"):
+        await driver.stop(spec, force=True)
+        await driver.delete(spec)
+        await driver.start(spec)
+        assert (await lxc_machine.run(spec, *fill))[0] != 0
+        with contextlib.suppress(InstanceBusyError):  # the kernel may have chosen its init
+            await driver.stop(spec, force=True)
+        spec = replace(spec, project_memory_bytes=96 << 20)
+        await driver.start(spec)
+        assert (await lxc_machine.run(spec, *fill))[0] == 0, "the limit follows the project's"
+    await driver.close()
+    assert await driver.recover([earlier, spec]) == [earlier, spec]
+    await driver.stop(spec, force=True)
+    leases.make(spec)
+    assert leases.there() == ["g1-giver"]
+    assert leases.file("g1-giver").parts[-3:-1] == ("p-default", "g-g1-giver")
+    await leases.remove("g1-giver")
+    await driver.stop(earlier, force=True)
+    await driver.delete(earlier)
+    assert groups_naming(driver._host.parent) == []  # type: ignore[attr-defined]

@@ -18,10 +18,12 @@ from unittest.mock import patch
 from msgspec import Struct
 
 from incus_actors.drivers.base import DriverError, DriverInfo, InstanceBusyError, InstanceSpec, RunState, RunStatus
+from incus_actors.drivers.cgroups import CgroupLayout
 from incus_actors.drivers.guard import Guard, GuardedNic
 from incus_actors.drivers.lxc.guard_process import GUARDED
 from incus_actors.drivers.lxc.host import LxcHost
 from incus_actors.drivers.lxc.lease_groups import LeaseGroups
+from incus_actors.drivers.lxc.project_groups import ProjectGroups
 from incus_actors.testing.simulation.daemons.disks import Volume
 from incus_actors.testing.simulation.daemons.loop import CURRENT, Process
 
@@ -59,6 +61,7 @@ class Kernel:
         self.guard: program.Guard | None = None
         self._alarm: asyncio.TimerHandle | None = None
         self.parent, self.layout, self.lxc_path = "incus", _Layout(), directory  # LxcHost, as LeaseGroups needs it
+        self.projects = ProjectGroups(cast("CgroupLayout", self.layout), self.parent)
         directory.mkdir(parents=True)
 
     def is_frozen(self, group: str) -> bool:
@@ -138,7 +141,7 @@ class _GroupPath(PurePosixPath):
     def iterdir(self) -> list[_GroupPath]:
         return [_GroupPath(group) for group in _kernel().groups if group.rpartition("/")[0] == str(self)]
 
-    def mkdir(self, *, exist_ok: bool = False) -> None:
+    def mkdir(self, *, parents: bool = False, exist_ok: bool = False) -> None:
         if self.is_dir() and not exist_ok:
             raise FileExistsError(self)
         _kernel().groups.setdefault(str(self), False)
@@ -150,8 +153,8 @@ class _GroupPath(PurePosixPath):
 class _Layout:
     v1 = ("freezer",)
 
-    def directory(self, _controller: str, group: str) -> _GroupPath:
-        return _GroupPath(group)
+    def directory(self, controller: str, group: str) -> _GroupPath | None:
+        return _GroupPath(group) if controller in self.v1 else None
 
 
 def write_freezer(file: str, freeze: bool) -> None:

@@ -27,6 +27,7 @@ from incus_actors.daemon.state_setup import prepare_state, wait_for_state
 from incus_actors.drivers.registry import Drivers
 from incus_actors.errors import ApiError, UnavailableError
 from incus_actors.gateway.log_events import EventLogHandler
+from incus_actors.gateway.lost_rights import end_operations
 from incus_actors.model.api_extensions import API_EXTENSIONS
 from incus_actors.rest.app import build_app
 from incus_actors.rest.calls import Calls
@@ -303,6 +304,7 @@ class MemberDaemon:
             parts.access.refresh()
             there = names(parts.database)
             parts.events.keep(there)
+            end_operations(parts.operations, parts.access.has_lost, there)
             if self._door is not None:
                 self._door.look_again(there)
             if self._listeners is not None:

@@ -11,6 +11,7 @@ from aiohttp import web
 
 from incus_actors import lazy
 from incus_actors.gateway.operations import Operation, OperationReport, Run
+from incus_actors.model.caller import Caller
 from incus_actors.rest.context import caller, gateway
 from incus_actors.rest.http import accepted, project_of
 from incus_actors.services.jobs import Job, Task, Token, Transfer
@@ -35,10 +36,26 @@ def begin(
 
 
 def start(
-    request: web.Request, work: Job | Task | Token | Transfer | Command | Console, project: str | None
+    request: web.Request,
+    work: Job | Task | Token | Transfer | Command | Console,
+    project: str | None,
+    *,
+    token: Operation | None = None,
 ) -> Operation:
-    """Return the operation that does `work`."""
-    operations, requestor = gateway(request).operations, caller(request)
+    """Return the operation that does `work`. `token`: the request came with its secret, so that the work is for whoever made that."""
+    requestor = caller(request) if token is None or token.caller is None else token.caller
+    operation = _started(request, work, project, requestor)
+    operation.open_to_others = token is not None or isinstance(work, Transfer)
+    return operation
+
+
+def _started(
+    request: web.Request,
+    work: Job | Task | Token | Transfer | Command | Console,
+    project: str | None,
+    requestor: Caller,
+) -> Operation:
+    operations = gateway(request).operations
     if isinstance(work, Transfer):
         return gateway(request).migrations.begin(work, project=project, caller=requestor)
     if not isinstance(work, Job | Task | Token):

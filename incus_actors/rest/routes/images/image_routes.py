@@ -204,7 +204,8 @@ async def post_images(request: web.Request) -> web.StreamResponse:
         return await _post_json(request)
     body = _Parts(request) if request.content_type == "multipart/form-data" else _Body(request)
     upload = _upload(request, project_of(request) if token is None else token.project or "default", body)
-    operation = start(request, _service(request).requests.take(upload, token, caller(request)), upload.project)
+    taking = _service(request).requests.take(upload, token, caller(request))
+    operation = start(request, taking, upload.project, token=token)
     await body.taken(operation)
     return accepted(operation)
 

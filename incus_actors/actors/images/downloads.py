@@ -11,10 +11,10 @@ import asyncio
 import hashlib
 import logging
 from collections.abc import Awaitable, Callable
-from datetime import UTC, datetime
 from functools import partial
 
 import msgspec
+from msgspec.structs import replace
 
 from incus_actors import lazy
 from incus_actors.actors.host import IMAGES_PATH, Host
@@ -23,7 +23,7 @@ from incus_actors.actors.runtime.actor import Actor, Later
 from incus_actors.actors.runtime.messages import remote_message
 from incus_actors.actors.runtime.ref import ActorRef, AskError
 from incus_actors.consensus.commit import DuplicateError, TransactionConflictError
-from incus_actors.domain.members import rfc3339
+from incus_actors.domain.image_times import time_of
 from incus_actors.domain.project_rules import characters
 from incus_actors.drivers.images.base import ImageFiles, ImageMetadata, OtherImageError
 from incus_actors.errors import ApiError, ConflictError, MemberError, NotFoundError, OutcomeUnknownError
@@ -53,7 +53,7 @@ RENEW_S = 8.0
 #: Characters: every member keeps what a server says of its images. Of one that a tenant names each key counts as some more, as in all that
 #: restricted projects have: the image may belong to a project that isn't.
 PROPERTIES_MAX = 64 << 10
-_YEAR_9999_S = 253_402_300_800
+NAME_MAX = 255
 
 Told = Callable[[str, int, int, int], None]  #: part, bytes so far, bytes in all, bytes per second
 #: Project, size, id of the image that it replaces → what takes its room in the project. Raises MemberError if there is none.
@@ -74,6 +74,7 @@ class Wish(msgspec.Struct, frozen=True, array_like=True):
     aliases: list[tuple[str, str]] = []
     profiles: tuple[str, ...] = ("default",)
     replaces: int = 0  #: row id of an older image, whose names go over
+    plain: bool = False  #: it is what its files say, and nothing that the server says beside them
 
 
 @remote_message("images.download")
@@ -375,18 +376,19 @@ class DownloadsActor(Actor):
             profiles = instance_queries.profile_ids(database, wish.project, set(wish.profiles))
             known = queries.find(database, wish.project, files.fingerprint)
             room = NOTHING if known else self._room(database, wish.project, files.size_bytes, wish.replaces)
+        offer = replace(offer, properties={}, architecture="", created_at=0, expires_at=0) if wish.plain else offer
         properties = {**(offer.properties or metadata.properties), **wish.properties}
         size = characters(properties) if origin.confined else sum(map(len, (*properties, *properties.values())))
         if size > PROPERTIES_MAX:
             raise MemberError(f'The properties of image "{files.fingerprint[:12]}" are too long')
         new = NewImage(
             fingerprint=files.fingerprint,
-            filename=wish.filename or offer.filename,
+            filename=wish.filename or ("" if wish.plain else offer.filename[:NAME_MAX]),
             size_bytes=files.size_bytes,
             public=wish.public,
             architecture=number_of(offer.architecture or metadata.architecture),
-            created_at=_time(offer.created_at) or _time(metadata.created_at),
-            expires_at=_time(offer.expires_at) or _time(metadata.expires_at),
+            created_at=time_of(offer.created_at) or time_of(metadata.created_at),
+            expires_at=time_of(offer.expires_at) or time_of(metadata.expires_at),
             uploaded_at=self._host.now(),
             project_id=project_id,
             properties=properties,
@@ -427,18 +429,6 @@ def _source(origin: ImageOrigin, wish: Wish) -> NewSource | None:
     numbers = {name: number for number, name in queries.PROTOCOLS.items()}
     number = numbers.get(origin.protocol, 0)
     return NewSource(origin.server, number, origin.certificate, wish.follow, confined=origin.confined)
-
-
-def _time(value: str | int) -> str | None:
-    """Return RFC 3339 for seconds or what a server wrote, None for no time."""
-    if isinstance(value, int):
-        return rfc3339(value * 1_000_000_000) if 0 < value < _YEAR_9999_S else None
-    try:
-        moment = datetime.fromisoformat(value)
-        seconds = int((moment if moment.tzinfo else moment.replace(tzinfo=UTC)).timestamp())
-    except (ValueError, OverflowError):
-        return None
-    return _time(seconds)
 
 
 async def _awaited(work: Awaitable[object]) -> object:

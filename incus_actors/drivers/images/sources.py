@@ -242,7 +242,8 @@ class RemoteImages:
         operation = answer.get("metadata")
         if response.status != 202 or not isinstance(operation, dict):
             raise MemberError(str(answer.get("error") or f"{url} answered {response.status}")[:500])
-        secret = (operation.get("metadata") or {}).get("secret", "")
+        told_of = operation.get("metadata")
+        secret = told_of.get("secret", "") if isinstance(told_of, dict) else ""
         wait = f"{target.server.rstrip('/')}/1.0/operations/{quote(str(operation.get('id')), safe='')}/wait"
         async with self._web.response(f"{wait}?{urlencode({'secret': secret})}", way) as response:
             ended = _envelope(await response.content.read(_OBJECT_BYTES_MAX), wait)

@@ -42,6 +42,9 @@ SLOWEST_BYTES_S = 1024  #: on average, after the first minute
 CHUNK_BYTES = 256 << 10
 MESSAGE_BYTES_MAX = 16 << 20  #: of a websocket
 _NAT64 = ip_network("64:ff9b::/96")
+_COMPATIBLE = ip_network("::/96")  #: an old way to write an address of IPv4, which tunnels still follow
+#: ValueError: names, headers and forms that are none, as whoever has named the server can make them
+_FAILURES = (aiohttp.ClientError, OSError, ValueError)
 _REDIRECTS = frozenset((301, 302, 303, 307, 308))
 
 
@@ -124,7 +127,7 @@ class Web(Struct, frozen=True):
                         raise WebError(f"{shown}: the answer is larger than {limit_bytes >> 10} KiB")
                     await let_others()  # a packed answer may be unpacked for long without anything to wait for
                 return Answer(response.status, response.headers.copy(), bytes(body))
-        except (aiohttp.ClientError, OSError) as error:
+        except _FAILURES as error:
             raise WebError(f"{shown}: {reason(error)}") from error
 
     def file(
@@ -198,7 +201,7 @@ class Web(Struct, frozen=True):
         try:
             async with self._open(url, way, sent, "GET" if data is None else "POST", data) as response:
                 yield response
-        except (aiohttp.ClientError, OSError) as error:
+        except _FAILURES as error:
             raise WebError(f'Get "{url.partition("?")[0]}": {reason(error)}') from error
 
     @asynccontextmanager
@@ -219,7 +222,7 @@ class Web(Struct, frozen=True):
                 timeout_ = aiohttp.ClientWSTimeout(ws_close=GOODBYE_S)
                 tls = await asyncio.to_thread(_tls, way)
                 ws = await session.ws_connect(url, ssl=tls, max_msg_size=MESSAGE_BYTES_MAX, timeout=timeout_)
-            except (aiohttp.ClientError, OSError) as error:
+            except _FAILURES as error:
                 raise WebError(f'Get "{shown}": {reason(error)}') from error
             async with ws:
                 yield ws
@@ -292,7 +295,7 @@ def _parts(url: str) -> SplitResult:
     """Return the parts of an address of a web server. Raises WebError for any other."""
     try:
         parts = urlsplit(url)
-        _port = parts.port
+        _port, _name = parts.port, (parts.hostname or "").encode("idna")
     except ValueError as error:
         raise WebError(f'Get "{url}": {error}') from None
     if parts.scheme not in ("http", "https") or not parts.hostname:
@@ -336,7 +339,8 @@ def _meant(address: IPv4Address | IPv6Address) -> IPv4Address | IPv6Address:
     if not isinstance(address, IPv6Address):
         return address
     inner = address.ipv4_mapped or address.sixtofour or (address.teredo or (None, None))[1]
-    return inner or (IPv4Address(int(address) & 0xFFFFFFFF) if address in _NAT64 else address)
+    is_at_end = address in _NAT64 or address in _COMPATIBLE
+    return inner or (IPv4Address(int(address) & 0xFFFFFFFF) if is_at_end else address)
 
 
 def _is_local(address: IPv4Address | IPv6Address) -> bool:

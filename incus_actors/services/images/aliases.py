@@ -74,8 +74,11 @@ class ImageAliasService:
         await commit(
             self._host, transactions.create_alias(post.name, post.description, record.id, record.project_id), post.name
         )
-        context = {"target": record.image.fingerprint}
-        self._tell("image-alias-created", project, post.name, caller, context)
+        self.created(project, post.name, record.image.fingerprint, caller)
+
+    def created(self, project: str, name: str, target: str, caller: Caller | None) -> None:
+        """Tell everybody of a new one."""
+        self._tell("image-alias-created", project, name, caller, {"target": target})
 
     def _tell(
         self, action: str, project: str, name: str, caller: Caller | None, context: dict[str, str] | None = None

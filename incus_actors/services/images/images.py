@@ -86,7 +86,7 @@ class Upload(msgspec.Struct):
     public: bool = False
     properties: Mapping[str, str] = msgspec.field(default_factory=dict)
     expected_fingerprint: str = ""
-    aliases: Sequence[str] = ()
+    aliases: Mapping[str, str] = msgspec.field(default_factory=dict)  #: with their descriptions
     profiles: Sequence[str] | None = None
 
 
@@ -217,6 +217,8 @@ class ImageService:
         self._host.lifecycle(
             "image-created", source, project=upload.project, caller=caller, context={"type": added.metadata.type}
         )
+        for name in upload.aliases:
+            self.aliases.created(project, name, fingerprint, caller)
         return fingerprint
 
     async def _drop_unclaimed(self, fingerprint: str) -> None:
@@ -249,6 +251,7 @@ class ImageService:
             properties={**metadata.properties, **upload.properties},
             profile_ids=self.profile_ids(upload.project, upload.profiles),
             node_id=self._host.member_id(),
+            aliases=list(upload.aliases.items()),
             type=metadata.type,
         )
         project_guard.check_size(database, upload.project, "image", new.fingerprint, new.properties)
@@ -256,7 +259,8 @@ class ImageService:
         async def attempt() -> None:
             with self._host.database().snapshot() as now:
                 room = project_guard.check_image(now, upload.project, new.size_bytes)
-            await commit(self._host, joined(transactions.create(new), room))
+            self.aliases.check_free(upload.project, list(upload.aliases))
+            await commit(self._host, joined(transactions.create(new), room), ", ".join(upload.aliases))
 
         await until_unchanged(attempt, attempts=None)
 

@@ -21,7 +21,7 @@ from incus_actors.drivers.images.pack import pack
 from incus_actors.drivers.storage.pool_threads import on_pool
 from incus_actors.errors import ApiError, BadRequestError, NotFoundError
 from incus_actors.model.caller import Caller
-from incus_actors.model.images import ImageAliasPost, ImagesPost
+from incus_actors.model.images import ImagesPost
 from incus_actors.model.instances import ZERO_TIME
 from incus_actors.services.images.images import ImageService, Upload
 from incus_actors.services.images.rows import missing
@@ -48,13 +48,10 @@ class PublishService:
     ) -> str:
         """Make an image of an instance when it is the caller's turn; return its fingerprint. Raises ApiError with Incus' texts."""
         async with self._host.packing.turn(caller):
+            self._images.aliases.check_free(project, [alias.name for alias in post.aliases])
             record, snapshot = self._found(project, post)
             async with self._tree(record, snapshot) as volume:
-                fingerprint = await self._add(record, snapshot, volume, post, report, found, caller)
-        for alias in post.aliases:
-            wish = ImageAliasPost(name=alias.name, description=alias.description, target=fingerprint)
-            await self._images.aliases.create(project, wish, caller)
-        return fingerprint
+                return await self._add(record, snapshot, volume, post, report, found, caller)
 
     async def _add(
         self,
@@ -83,6 +80,7 @@ class PublishService:
             found=found,
             filename=post.filename,
             public=post.public,
+            aliases={alias.name: alias.description for alias in post.aliases},
         )
         return await self._images.add(upload, caller)
 

@@ -29,7 +29,7 @@ from incus_actors.model.instances import InstanceSource
 from incus_actors.services.progress import Report, progress_text
 from incus_actors.state.queries import images as queries
 from incus_actors.state.queries.images import ImageRecord
-from incus_actors.state.queries.projects import owner_id
+from incus_actors.state.queries.projects import owner_id, owner_of
 
 _log = logging.getLogger(__name__)
 
@@ -139,6 +139,11 @@ class RemoteImageService:
         refreshed = queries.setting(self._host.database(), project, "images.auto_update_cached")
         follow = "" if found.origin.secret else found.name
         wish = Wish(project, cached=True, auto_update=is_true(refreshed), follow=follow)
+        owner = owner_of(self._host.database(), project, "images")
+        if found.origin.confined and (owner is None or owner.name != project):
+            # Others will take this row for the same bytes from a server that they trust, and give it names. So the tenant's server says
+            # nothing about it, least of all what its successor is.
+            wish = Wish(project, cached=True, plain=True)
         return await self.obtain(found, wish, report, asked=asked)
 
     async def add(

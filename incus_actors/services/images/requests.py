@@ -11,7 +11,6 @@ from collections.abc import Awaitable, Callable, Mapping
 from typing import TYPE_CHECKING, Any, Protocol, TypeVar
 
 from incus_actors.errors import BadRequestError, MemberError
-from incus_actors.model.images import ImageAliasName, ImageAliasPost
 from incus_actors.services.images.aliases import check_wished
 from incus_actors.services.images.rows import missing
 from incus_actors.services.images.secrets import VALID_S
@@ -87,19 +86,13 @@ class ImageRequests:
         if expected is not None:
             upload.public, upload.properties = bool(wished["public"]), wished["properties"] or {}
 
-        check_wished([ImageAliasName(name=alias) for alias in upload.aliases])
-        aliases = dict.fromkeys(upload.aliases, "") | {
-            one["name"]: one["description"] for one in wished.get("aliases", ())
-        }
+        upload.aliases = {**upload.aliases, **{one["name"]: one["description"] for one in wished.get("aliases", ())}}
 
         async def take(operation: Watched) -> None:
-            self._images.aliases.check_free(upload.project, list(aliases))
+            self._images.aliases.check_free(upload.project, list(upload.aliases))
             self._images.profile_ids(upload.project, upload.profiles)
             upload.found = lambda found, size: operation.update({"fingerprint": found, "size": str(size)})
-            fingerprint = await self._images.add(upload, caller)
-            for name, description in aliases.items():
-                alias = ImageAliasPost(name=name, description=description, target=fingerprint)
-                await self._images.aliases.create(upload.project, alias, caller)
+            await self._images.add(upload, caller)
             if expected is not None:
                 await expected.cancel()
 

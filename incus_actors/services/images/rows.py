@@ -38,8 +38,9 @@ def missing(project: str, name: str) -> NotFoundError:
 async def commit(host: Host, transaction: Transaction, alias: str = "") -> None:
     """Raises NotFoundError for an image that is gone, ConflictError for one or an `alias` that is there."""
     taken = ConflictError(f'Alias "{alias}" already exists')
+    refusals = {"gone": NotFoundError("Image not found"), "exists": taken, "alias": taken}
     try:
-        await host.commit(transaction, refusals={"gone": NotFoundError("Image not found"), "exists": taken})
+        await host.commit(transaction, refusals=refusals)
     except DuplicateError as duplicate:
         if duplicate.column.startswith("images."):
             raise ConflictError(DUPLICATE) from None

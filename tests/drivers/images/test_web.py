@@ -202,7 +202,15 @@ async def test_errors_tell_no_secrets() -> None:
 def test_which_addresses_are_public() -> None:
     public = ["8.8.8.8", "2600::1", "64:ff9b::808:808", "::ffff:8.8.8.8"]
     others = ["127.0.0.1", "10.0.0.1", "100.64.0.1", "169.254.1.1", "224.0.0.1", "::1", "fe80::1", "fd00::1", "::"]
-    others += ["64:ff9b::7f00:1", "2002:7f00:1::", "::ffff:10.0.0.1", "255.255.255.255", "ff02::1", "fec0::1"]
+    others += [
+        "64:ff9b::7f00:1",
+        "2002:7f00:1::",
+        "::ffff:10.0.0.1",
+        "255.255.255.255",
+        "ff02::1",
+        "fec0::1",
+        "::7f00:1",
+    ]
     assert [text for text in public if not is_public(ip_address(text))] == []
     assert [text for text in others if is_public(ip_address(text))] == []
 
@@ -282,3 +290,12 @@ async def test_silent_name_servers_of_one_project_keep_no_other_waiting(monkeypa
 def test_what_is_no_address_is_refused(address: str) -> None:
     with pytest.raises(WebError):
         Web().hop(leads_to("http://server.example/", address), Way())
+
+
+@pytest.mark.parametrize("host", ["a" * 300, ".."])
+async def test_what_is_no_name_is_refused(host: str) -> None:
+    with pytest.raises(WebError, match="idna"):
+        await Web().get(f"http://{host}/", ANY, limit_bytes=10)
+    with pytest.raises(WebError):
+        async with Web().websocket(f"http://{host}/", ANY):
+            pytest.fail("nobody is there")

@@ -15,7 +15,7 @@ from incus_actors.drivers.base import DriverError
 from incus_actors.drivers.storage import backup_files
 from incus_actors.errors import ApiError
 from incus_actors.model.caller import Caller
-from incus_actors.model.images import ImageSource, ImagesPost
+from incus_actors.model.images import ImageAliasName, ImageSource, ImagesPost
 from incus_actors.model.instances import InstanceBackupsPost, InstanceSnapshotsPost, InstanceStatePut
 from incus_actors.services.images import publish as publishing
 from incus_actors.tasks import spawn
@@ -87,6 +87,7 @@ async def test_what_is_refused_leaves_nothing(machine: Machine) -> None:
         ("c1", {"compression_algorithm": "xz --files=/x"}, "Invalid compression algorithm"),
         ("c1", {"compression_algorithm": "rar"}, 'Compression algorithm "rar" isn\'t currently supported'),
         ("c1", {"expires_at": "soon"}, "Invalid expiry date: soon"),
+        ("c1", {"aliases": [ImageAliasName(name="new"), ImageAliasName(name="tiny")]}, "Alias already exists: tiny"),
     ]
     for name, fields, text in cases:
         with pytest.raises(ApiError) as refused:

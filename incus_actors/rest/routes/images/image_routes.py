@@ -27,6 +27,7 @@ from incus_actors.errors import (
 from incus_actors.gateway.image_transfer import send_image, write_file
 from incus_actors.model.images import (
     Image,
+    ImageAliasName,
     ImagePatch,
     ImagePut,
     ImagesPost,
@@ -51,6 +52,7 @@ from incus_actors.services.progress import Unwatched
 from incus_actors.tasks import spawn
 
 with lazy.imports():
+    from incus_actors.services.images.aliases import check_wished
     from incus_actors.services.images.images import ImageService, Upload, editable
 
 if TYPE_CHECKING:
@@ -213,6 +215,8 @@ async def post_images(request: web.Request) -> web.StreamResponse:
 def _upload(request: web.Request, project: str, body: _Body) -> Upload:
     """Return what the headers say of the image that the body brings."""
     headers = request.headers
+    aliases = _listed(headers.get("X-Incus-aliases", ""), "alias")
+    check_wished([ImageAliasName(name=name) for name in aliases])
     return Upload(
         project=project,
         metadata=body.metadata(),
@@ -221,7 +225,7 @@ def _upload(request: web.Request, project: str, body: _Body) -> Upload:
         public=headers.get("X-Incus-public", headers.get("X-LXD-public", "")).lower() in ("1", "t", "true"),
         properties=dict(parse_qsl(headers.get("X-Incus-properties", ""), keep_blank_values=True)),
         expected_fingerprint=headers.get("X-Incus-fingerprint", ""),
-        aliases=_listed(headers.get("X-Incus-aliases", ""), "alias"),
+        aliases=dict.fromkeys(aliases, ""),
         profiles=_listed(headers["X-Incus-profiles"], "profile") if "X-Incus-profiles" in headers else None,
     )
 

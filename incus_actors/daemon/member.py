@@ -21,13 +21,13 @@ from incus_actors.actors.leases.keeper import PATH as LEASES_PATH
 from incus_actors.consensus.storage import bootstrap
 from incus_actors.daemon.garbage import IdleCollector
 from incus_actors.daemon.loading import Preloader
+from incus_actors.daemon.lost_rights import end_operations
 from incus_actors.daemon.metrics_listener import MetricsListener
 from incus_actors.daemon.parts import Parts, build_parts
 from incus_actors.daemon.state_setup import prepare_state, wait_for_state
 from incus_actors.drivers.registry import Drivers
 from incus_actors.errors import ApiError, UnavailableError
 from incus_actors.gateway.log_events import EventLogHandler
-from incus_actors.gateway.lost_rights import end_operations
 from incus_actors.model.api_extensions import API_EXTENSIONS
 from incus_actors.rest.app import build_app
 from incus_actors.rest.calls import Calls

@@ -106,7 +106,9 @@ def build_shared(settings: Settings) -> Shared:
         ),
         networks=NetworkDriver(directory, network_helper),
         events=events,
-        operations=Operations(events, member_id=lambda: identity.member_id, location=lambda: identity.location),
+        operations=Operations(
+            events, member_id=lambda: identity.member_id, location=lambda: identity.location, directory=directory
+        ),
         routing=routing,
         forwarder=Forwarder(
             address_of=routing.address_of,

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 from collections.abc import Collection, Iterable, Mapping
 from enum import StrEnum
-from itertools import groupby
+from itertools import groupby, zip_longest
 from typing import Final
 
 from msgspec import Struct
@@ -149,9 +149,17 @@ def destinations(
 
 
 def in_turn(evacuees: Iterable[Evacuee]) -> list[list[Evacuee]]:
-    """Return who goes together: those of one `boot.stop.priority`, the highest first, each in order of project and name."""
-    ordered = sorted(evacuees, key=lambda one: (-one.priority, one.project, one.name))
-    return [list(together) for _, together in groupby(ordered, key=lambda one: one.priority)]
+    """Return who goes together: those of one `boot.stop.priority`, the highest first, each in order of project and name. Priorities in a
+    restricted project say nothing to others: its turns come after all of the operator's, together with those of other such projects."""
+    everyone = sorted(evacuees, key=lambda one: (-one.priority, one.project, one.name))
+    lines: dict[str, list[Evacuee]] = {}
+    for one in everyone:
+        lines.setdefault(one.project if one.restricted else "", []).append(one)
+    turns = {
+        name: [list(some) for _, some in groupby(line, key=lambda one: one.priority)] for name, line in lines.items()
+    }
+    operators = turns.pop("", [])
+    return [*operators, *([one for some in turn for one in some or ()] for turn in zip_longest(*turns.values()))]
 
 
 def host_bridges(devices: Mapping[str, Mapping[str, str]]) -> dict[str, str]:

@@ -13,6 +13,7 @@ import time
 import uuid
 from collections import Counter
 from collections.abc import Awaitable, Callable, Mapping
+from pathlib import Path
 from typing import TYPE_CHECKING, Any, Literal, Protocol
 
 import msgspec
@@ -20,6 +21,7 @@ from msgspec import Struct
 
 from incus_actors.errors import ApiError, BadRequestError, MemberError, NotFoundError
 from incus_actors.gateway.events import EventHub, timestamp
+from incus_actors.model.host_paths import told_to
 from incus_actors.tasks import spawn
 
 if TYPE_CHECKING:
@@ -120,7 +122,9 @@ class Operation:
         self.caller = caller
         self.weight = 1 + len(_JSON.encode((self.resources, metadata))) // WEIGHED_BYTES
         self.sockets: SocketSet | None = None
-        self.open_to_others = False  #: somebody without a certificate reads or writes through it (lost_rights.py)
+        self.open_to_others = (
+            False  #: somebody without a certificate reads or writes through it (daemon/lost_rights.py)
+        )
         self.status_code = PENDING
         self.err = ""
         self.created_ns = self.updated_ns = registry.clock_ns()
@@ -255,6 +259,7 @@ class Operation:
         if self._progress_due is not None:
             self._progress_due.cancel()
         shown = err[:ERROR_CHARACTERS_MAX].encode("utf-8", "replace").decode()  # names of files need not be text
+        shown = told_to(self.caller, shown, self._registry.directory)
         self.status_code, self.err, self.may_cancel = status_code, shown, False
         self._changed()
         self._ended.set()
@@ -327,7 +332,9 @@ class Operations:
         tokens: TokenSource | None = None,
         clock_ns: Callable[[], int] = time.time_ns,
         kept_s: float = KEPT_S,
+        directory: Path | None = None,
     ) -> None:
+        self.directory = directory  #: the daemon's own, which tenants aren't told of
         self._events = events
         self.member_id = member_id
         self.location = location

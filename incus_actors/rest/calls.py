@@ -25,7 +25,9 @@ from incus_actors.errors import BadRequestError, NotFoundError
 from incus_actors.gateway.access import CALLER
 from incus_actors.gateway.channels import CHANNEL, CLAIM, UNASKED, Channel
 from incus_actors.gateway.upgrades import STARTED
+from incus_actors.model import host_paths
 from incus_actors.model.caller import Caller
+from incus_actors.rest.context import GATEWAY
 from incus_actors.rest.middleware import answer_to
 from incus_actors.tasks import spawn
 
@@ -99,6 +101,7 @@ class Calls:
 
     def __init__(self, app: web.Application) -> None:
         self._app = app
+        self._directory = app[GATEWAY].operations.directory if GATEWAY in app else None
 
     @cached_property
     def _routes(self) -> dict[tuple[str, frozenset[str]], web.AbstractRoute]:
@@ -124,6 +127,10 @@ class Calls:
         """Return whether a call may change something; one that doesn't exist can't."""
         route = self._routes.get((call.name, frozenset(call.parameters)))
         return route is not None and route.method not in (hdrs.METH_GET, hdrs.METH_HEAD)
+
+    def told_to(self, requestor: Caller, text: str) -> str:
+        """Return an error as this caller may read it."""
+        return host_paths.told_to(requestor, text, self._directory)
 
     async def run(self, call: Call, requestor: Caller, outlet: Outlet, channel: Channel | None = None) -> Answer:
         """Return the answer to `call`, an error as well; with `channel`, one that takes a websocket over HTTP talks to that."""
@@ -154,7 +161,7 @@ class Calls:
             if request is None or STARTED not in request:
                 is_callers = isinstance(failure, ConnectionResetError)  # as in `envelope`: nothing for the log
                 told = BadRequestError(f"The call broke off: {failure}") if is_callers else failure
-                answered = answer_to(request or _nobody(call), told)
+                answered = answer_to(request or _nobody(call), told, self._directory)
                 return Answer(answered.status, {}, cast(bytes, answered.body))
             raise
         finally:

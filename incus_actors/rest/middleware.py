@@ -11,6 +11,7 @@ import logging
 import socket
 import time
 from collections.abc import Awaitable, Callable
+from pathlib import Path
 from typing import TYPE_CHECKING
 
 from aiohttp import hdrs, web
@@ -34,6 +35,7 @@ from incus_actors.gateway.silence import all_sent
 from incus_actors.gateway.upgrades import STARTED
 from incus_actors.model.caller import Caller
 from incus_actors.model.config_values import is_true
+from incus_actors.model.host_paths import told_to
 from incus_actors.rest.answers import Answers
 from incus_actors.rest.asking import ask_hooks
 from incus_actors.rest.context import GATEWAY, Gateway
@@ -368,7 +370,7 @@ async def envelope(request: web.Request, handler: Handler) -> web.StreamResponse
             if request.transport is not None:
                 request.transport.abort()  # anything more would look like a part of the answer
             raise ConnectionResetError("the answer broke off") from failure
-        return answer_to(request, failure)
+        return answer_to(request, failure, request.app[GATEWAY].operations.directory)
 
 
 def text_only(application: BaseHandler) -> BaseHandler:
@@ -387,13 +389,14 @@ def text_only(application: BaseHandler) -> BaseHandler:
     return handle
 
 
-def answer_to(request: web.Request, failure: Exception) -> web.Response:
-    """Return the error envelope for an exception."""
+def answer_to(request: web.Request, failure: Exception, directory: Path | None) -> web.Response:
+    """Return the error envelope for an exception; `directory` is the daemon's own."""
+    text = told_to(request.get(CALLER), str(failure), directory)
     if isinstance(failure, ApiError):
         if failure.status >= 500:
             remedy = {"remedy": failure.remedy}
             _log.info("%s %s: %s %s", request.method, request.path, failure.status, failure, extra=remedy)
-        return error(failure.status, str(failure))
+        return error(failure.status, text)
     if isinstance(failure, web.HTTPNotFound):
         return error(404, "not found")
     if isinstance(failure, web.HTTPMethodNotAllowed):
@@ -401,7 +404,7 @@ def answer_to(request: web.Request, failure: Exception) -> web.Response:
     if isinstance(failure, web.HTTPException):
         return error(failure.status, failure.reason)
     _log.error("%s %s failed", request.method, request.path, exc_info=failure)
-    return error(500, str(failure) or type(failure).__name__)
+    return error(500, text or type(failure).__name__)
 
 
 async def note_start(request: web.Request, response: web.StreamResponse) -> None:

@@ -222,3 +222,9 @@ def test_a_bridge_of_the_host_ties_nothing_that_goes_only_where_there_is_one():
 def test_who_moves_with_his_memory(changes, asked, live):
     one = Evacuee(1, "v1", **{"stateful": True, "instance_type": "virtual-machine", **changes})
     assert moves_live(one, asked) is live
+
+
+def test_nobody_waits_for_the_priorities_of_a_tenant() -> None:
+    tenants = [Evacuee(n, f"{p}{n}", p, priority=n, restricted=True) for p, n in (("a", 9), ("a", 8), ("b", 1))]
+    found = in_turn([*tenants, Evacuee(2, "db", priority=-1)])
+    assert [[one.name for one in turn] for turn in found] == [["db"], ["a9", "b1"], ["a8"]]

@@ -50,6 +50,10 @@ async def explode(_request: web.Request) -> web.StreamResponse:
     raise ZeroDivisionError("boom")
 
 
+async def lose_file(_request: web.Request) -> web.StreamResponse:
+    raise ConflictError("/srv/one/images/x is gone")
+
+
 async def break_off(request: web.Request) -> web.StreamResponse:
     response = web.StreamResponse()
     await response.prepare(request)
@@ -67,6 +71,7 @@ async def lose_client(request: web.Request) -> web.StreamResponse:
 
 ROUTES = [
     RouteSpec("GET", "/1.0/lost", lose_client),
+    RouteSpec("GET", "/1.0/file", lose_file, access="untrusted"),
     RouteSpec("GET", "/1.0/half", break_off),
     RouteSpec("GET", "/1.0", whoami, access="untrusted", consistency="fallback"),
     RouteSpec("POST", "/1.0/certificates", whoami, access="untrusted"),
@@ -437,3 +442,9 @@ async def test_a_header_that_is_no_text_is_refused(member: TestMember, header: b
     writer.close()
     assert answer.startswith(b"HTTP/1.1 400")
     assert b"A header is not valid UTF-8" in answer
+
+
+async def test_only_administrators_read_paths_of_the_host(member: TestMember, tmp_path: Path) -> None:
+    pair = client_pair(tmp_path / "clients", "stranger")
+    member.gateway.operations.directory = Path("/srv/one")
+    assert await ask(member.tls_session(pair), "GET", "/1.0/file") == failure(409, ".../x is gone")

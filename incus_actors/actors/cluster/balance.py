@@ -37,7 +37,7 @@ from incus_actors.state.transactions.plans import NewPlan
 from incus_actors.tasks import SETTLE_S
 
 with lazy.imports():
-    from incus_actors.actors.cluster import evacuation_plans
+    from incus_actors.actors.cluster import evacuation_plans, evacuees
 
 _log = logging.getLogger(__name__)
 
@@ -113,9 +113,7 @@ class BalanceActor(Actor):
         weights = {int(instance_id): (float(cores), int(memory)) for instance_id, cores, memory in used}
         records = self._movable(source, settings)
         guests = [
-            Guest(evacuation_plans.evacuee(self._host, one), *weights[one.id])
-            for one in records.values()
-            if one.id in weights
+            Guest(evacuees.evacuee(self._host, one), *weights[one.id]) for one in records.values() if one.id in weights
         ]
         pools = queries.usable_pools(self._host.database(), [server.candidate.member_id for server in servers])
         found = moves(servers, source, guests, pools, settings)

@@ -21,8 +21,9 @@ from incus_actors.actors.cluster.evacuation_messages import (
     WeighInstances,
 )
 from incus_actors.actors.host import INSTANCES_PATH, Host
-from incus_actors.actors.instances.host_stop import stop_for_host
+from incus_actors.actors.instances.host_stop import see_out_stop, stop_for_host
 from incus_actors.actors.instances.messages import ActorFor, Start
+from incus_actors.actors.instances.snapshot_plans import check_no_plan
 from incus_actors.actors.runtime.actor import Actor, Later
 from incus_actors.actors.runtime.ref import ActorRef
 from incus_actors.domain.evacuation import Way
@@ -141,6 +142,7 @@ class EvacuationActor(Actor):
             how = {"force": way == Way.KILL, "stateful": way == Way.SAVE}
             await stop_for_host(await self._ref(record), record, **how)
         if not self._stopped(record):
+            check_no_plan(self._host, record.id)  # then it is asked again
             raise MemberError("The instance is still running")
 
     async def _start(self, record: InstanceRecord) -> None:
@@ -148,4 +150,6 @@ class EvacuationActor(Actor):
             await (await self._ref(record)).ask(Start(), deadline_s=START_S)
 
     async def _move(self, record: InstanceRecord, wish: HandleInstance) -> None:
+        if not self._stopped(record):
+            await see_out_stop(await self._ref(record), record)
         await self._mover.move(record.id, wish.target, wish.origin, live=wish.live)

@@ -15,8 +15,8 @@ from typing import Final
 
 from incus_actors.actors.cluster.evacuation import ORIGIN
 from incus_actors.actors.cluster.evacuation_messages import EVACUATION_PATH, EvacuationProgress, HandleInstance
+from incus_actors.actors.cluster.evacuees import evacuee, ran
 from incus_actors.actors.host import Host
-from incus_actors.actors.instances.copies import without_volumes
 from incus_actors.actors.plans.kinds import Kind, Step, Work
 from incus_actors.actors.runtime.ref import AskError
 from incus_actors.actors.runtime.system import ActorSystem
@@ -27,25 +27,20 @@ from incus_actors.domain.evacuation import (
     Evacuee,
     Way,
     destinations,
-    host_bridges,
     in_turn,
     moves_live,
-    tie,
     way_out,
 )
-from incus_actors.domain.instance_config import is_true, priority
 from incus_actors.domain.members import MemberState
 from incus_actors.domain.placement import Candidate
-from incus_actors.domain.project_rules import allowed_groups, restricted
 from incus_actors.errors import ApiError, MemberError, NotFoundError
 from incus_actors.model.phases import Phase
 from incus_actors.model.transaction import Transaction, joined
-from incus_actors.state.queries import cluster, leases, projects
+from incus_actors.state.queries import cluster, leases
 from incus_actors.state.queries import instances as queries
 from incus_actors.state.queries import plans as plan_queries
 from incus_actors.state.queries.attached import AttachedVolumes
 from incus_actors.state.queries.instances import InstanceRecord
-from incus_actors.state.queries.storage import shared_pools
 from incus_actors.state.transactions import members as transactions
 from incus_actors.state.transactions import warnings
 
@@ -69,7 +64,11 @@ Location = tuple[int, int]  #: the member that has an instance, and in which epo
 
 
 class _LeftOutError(MemberError):
-    """An instance of a restricted project has failed, and is in nobody's way. Its tenant can cause that, so it holds up no member."""
+    """An instance of a restricted project has failed. Its tenant can cause that, so it holds up no member."""
+
+
+class _BusyError(MemberError):
+    """Something else is being done to an instance that is to move."""
 
 
 async def _no_choice(_record: InstanceRecord, _members: Sequence[int]) -> None:
@@ -111,7 +110,7 @@ class EvacuationPlans:
             """Who is still here; and who has gone, and may not have begun there, or not have been started."""
             everyone, unbegun = self._records(), leases.given_by(self._host.database(), work.subject_id)
             away = [one for one in everyone if one.node_id != work.subject_id]
-            gone = [one for one in away if one.id in unbegun or (_from(one, name) and _ran(one))]
+            gone = [one for one in away if one.id in unbegun or (_from(one, name) and ran(one))]
             return [*(one for one in everyone if one.node_id == work.subject_id), *gone]
 
         failures, left_out = await self._each(work, waiting, "boot.stop.priority", self._leave)
@@ -127,7 +126,7 @@ class EvacuationPlans:
     async def _leave(self, work: Work, record: InstanceRecord) -> None:
         if record.node_id != work.subject_id:
             await self._begun(work, record)
-            if _ran(record):
+            if ran(record):
                 await self._at_its_own_cost(record, self._ask(work, record, Way.START))
             return
         record = await self._made(work, record)
@@ -137,19 +136,30 @@ class EvacuationPlans:
         way = way_out(one, work.details.get("mode", ""))
         if way in (Way.STOP, Way.KILL, Way.SAVE):
             self._say(work, f"Stopping {one.title}")
-            await self._ask(work, record, way)
+            await self._at_its_own_cost(record, self._ask(work, record, way))
         elif way is Way.MOVE:
             try:
-                async with self._doors["from", record.node_id]:
-                    await self._send(work, record, one)
+                await self._at_door(work, record, lambda: self._send(work, record, one))
             except MemberError as error:
                 if not one.running:
                     return  # it stays where it is: it doesn't run, and that is what counts
                 if not (one.restricted and work.details.get("mode", "auto") == "auto" and self.is_ours(work)):
                     raise MemberError(f"Failed to migrate instance {one.title}: {error}") from error
                 self._say(work, f"Stopping {one.title}")
-                await self._ask(work, record, Way.STOP)
+                await self._at_its_own_cost(record, self._ask(work, record, Way.STOP))
                 raise _LeftOutError(f"{one.title} was stopped, as it can't be moved: {error}") from error
+
+    async def _at_door(self, work: Work, record: InstanceRecord, move: Callable[[], Awaitable[None]]) -> None:
+        """Do a move when it is its turn. An instance that is busy, for as long as its owner likes, lets the others go first. Raises ApiError."""
+        for left in reversed(range(TRIES * TARGETS)):
+            try:
+                async with self._doors["from", record.node_id]:
+                    return await move()
+            except _BusyError:
+                if not left or not self.is_ours(work):
+                    raise
+            await asyncio.sleep(AGAIN_S)
+        return None
 
     async def _begun(self, work: Work, record: InstanceRecord) -> None:
         """Return when an instance has begun where it went. Until then it may have to come back: nobody else need have its last writes.
@@ -189,6 +199,8 @@ class EvacuationPlans:
             tried.add(target)
             try:
                 await self._move(work, record, target, origin=self._home(record))
+            except _BusyError:
+                raise
             except ApiError as error:
                 await self._host.certain()
                 now = queries.by_id(self._host.database(), record.id)
@@ -207,7 +219,7 @@ class EvacuationPlans:
         def waiting() -> list[InstanceRecord]:
             """Who was here before the evacuation, and who is here and should run."""
             everyone = self._records()
-            home = [one for one in everyone if one.node_id == work.subject_id and _ran(one)]
+            home = [one for one in everyone if one.node_id == work.subject_id and ran(one)]
             return [*(one for one in everyone if _from(one, name) and one.node_id != work.subject_id), *home]
 
         def bring(work: Work, record: InstanceRecord) -> Awaitable[None]:
@@ -227,8 +239,7 @@ class EvacuationPlans:
     async def _return(self, work: Work, record: InstanceRecord) -> None:
         one = evacuee(self._host, record)
         if record.node_id != work.subject_id:
-            async with self._doors["from", record.node_id]:
-                await self._move(work, record, work.subject_id)
+            await self._at_door(work, record, lambda: self._move(work, record, work.subject_id))
             return
         self._say(work, f"Starting {one.title}")
         await self._ask(work, record, Way.START)
@@ -243,8 +254,7 @@ class EvacuationPlans:
             if record is None or record.node_id != work.subject_id or not self.is_ours(work):
                 return
             try:
-                async with self._doors["from", record.node_id]:
-                    await self._move(work, record, target)
+                await self._at_door(work, record, lambda: self._move(work, record, target))
             except ApiError as error:
                 _log.warning("%s stays where it is: %s", evacuee(self._host, record).title, error)
 
@@ -297,7 +307,7 @@ class EvacuationPlans:
         return failures, left_out
 
     async def _at_its_own_cost(self, record: InstanceRecord, doing: Awaitable[None]) -> None:
-        """Await what is done to an instance that runs on no evacuated member, however that ends."""
+        """Await what is done to an instance, and holds up no member if it is a tenant's: a warning says how it ended."""
         try:
             await doing
         except ApiError as error:
@@ -329,7 +339,7 @@ class EvacuationPlans:
                 self._arriving[target] -= 1
         await self._host.certain()
         moved = queries.by_id(self._host.database(), record.id)
-        if moved is not None and _ran(moved):
+        if moved is not None and ran(moved):
             self._say(work, f"Starting {title}")
             await self._ask(work, moved, Way.START)
 
@@ -353,7 +363,10 @@ class EvacuationPlans:
                 now = queries.by_id(self._host.database(), record.id)
                 if now is None or now.node_id != record.node_id:
                     raise NotFoundError("Instance not found") from error  # another member has taken it over
-                if tries > TRIES or not (silent or str(error).startswith("Instance is busy")) or not self.is_ours(work):
+                is_busy = str(error).startswith("Instance is busy")
+                if is_busy and way is Way.MOVE:
+                    raise _BusyError(str(error)) from error
+                if tries > TRIES or not (silent or is_busy) or not self.is_ours(work):
                     raise
             else:
                 return
@@ -381,46 +394,6 @@ class EvacuationPlans:
     def _records(self) -> list[InstanceRecord]:
         with self._host.database().snapshot() as snapshot:
             return queries.all_of(snapshot)
-
-
-def evacuee(
-    host: Host, record: InstanceRecord, order: str = "boot.stop.priority", volumes: AttachedVolumes | None = None
-) -> Evacuee:
-    """Return an instance as planners see it; `order`: the key that says when its turn is; `volumes`: for whoever asks for many."""
-    config, database = record.expanded_config, host.database()
-    project = projects.project(database, record.project)
-    rules = {} if project is None else project.config
-    root = queries.root_pool(database, record.node_id, record.project, record.name)
-    attached, copies = (volumes or AttachedVolumes(database)).of(record), leases.followers(database, record.id)
-    shared = root in shared_pools(database)
-    there = any(cluster.member_state(database, member) == MemberState.CREATED for member in copies)
-    goes_along = bool(attached.volumes) and not attached.hindrance and (shared or there)
-    return Evacuee(
-        instance_id=record.id,
-        name=record.name,
-        project=record.project,
-        running=_ran(record),
-        mode=config.get("cluster.evacuate") or "auto",
-        architecture=record.architecture,
-        instance_type=record.type,
-        priority=priority(config, order),
-        ties=tie(
-            without_volumes(record.expanded_devices) if goes_along else record.expanded_devices,
-            bridges_there=there and not shared,
-        ),
-        stateful=is_true(config.get("migration.stateful")),
-        pools=frozenset({root} if root else ()),
-        groups=frozenset(filter(None, config.get("volatile.cluster.group", "").split(","))),
-        allowed=allowed_groups(rules),
-        restricted=restricted(rules),
-        copies=copies,
-        only_there=not shared and (goes_along or (there and bool(host_bridges(record.expanded_devices)))),
-    )
-
-
-def _ran(record: InstanceRecord) -> bool:
-    """Whether it runs, or did until its member was evacuated."""
-    return record.config.get("volatile.last_state.power") == "RUNNING"
 
 
 def _has_turn(location: Location, before: Sequence[Location]) -> bool:

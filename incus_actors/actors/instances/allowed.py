@@ -12,15 +12,18 @@ from typing import Final
 
 from incus_actors.actors.host import Host
 from incus_actors.domain.instance_config import HELD
+from incus_actors.domain.members import MemberState
 from incus_actors.domain.project_limits import larger
 from incus_actors.domain.project_rules import Config, Subject, check_restrictions, restricted
 from incus_actors.drivers.base import RunStatus
-from incus_actors.errors import BadRequestError, MemberError
+from incus_actors.errors import BadRequestError, ForbiddenError, MemberError
+from incus_actors.model.caller import Caller
 from incus_actors.model.config_values import number_or
-from incus_actors.state.queries import instances, projects
+from incus_actors.state.queries import cluster, instances, projects
 from incus_actors.state.queries.instances import InstanceRecord
 
 _KEPT: Final = (("virtual-machine", "limits.memory"), ("container", "limits.processes"))
+_EMPTIED: Final = (MemberState.EVACUATING, MemberState.EVACUATED)
 AUTORESTARTS: Final = 10  #: boot.autorestart: so many within AUTORESTARTS_S
 AUTORESTARTS_S: Final = 60.0
 
@@ -41,8 +44,12 @@ class Autorestarts:
         return True
 
 
-def check_allowed(host: Host, record: InstanceRecord) -> None:
-    """Raise BadRequestError with the rule that the instance breaks."""
+def check_allowed(host: Host, record: InstanceRecord, caller: Caller | None = None) -> None:
+    """Raise BadRequestError with the rule that the instance breaks; ForbiddenError if a `caller` who is limited to projects would start it
+    on a member that is to be empty."""
+    is_limited = caller is not None and caller.limited
+    if is_limited and cluster.member_state(host.database(), host.member_id()) in _EMPTIED:
+        raise ForbiddenError("Cluster member is evacuated")
     project = projects.project(host.database(), record.project)
     if project is not None and restricted(project.config) and not host.driver.of(record.type).info.confines:
         raise BadRequestError("Instances of restricted projects need containers, which this server can't run")

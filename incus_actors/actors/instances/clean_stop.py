@@ -15,13 +15,26 @@ from incus_actors.tasks import spawn
 class CleanStop:
     """`impatient` is set by who wants it over; `done` when the instance has stopped or refused to."""
 
-    def __init__(self) -> None:
+    def __init__(self, *, by_plan: bool = False, saves: bool = False) -> None:
+        self._by_plan = by_plan
+        self._saves = saves
         self.impatient = asyncio.Event()
         self.done = asyncio.Event()
 
     async def wait(self) -> None:
         """Return when it is over."""
         await self.done.wait()
+
+    async def see_out(self, within_s: float | None) -> None:
+        """See AwaitStop. Who asked for the stop may have given it all the time in the world; saving a machine's memory has an end by itself."""
+        if within_s is None and not self._by_plan:
+            return
+        try:
+            async with asyncio.timeout(None if self._saves else within_s):
+                await self.wait()
+        except TimeoutError:
+            self.impatient.set()
+            await self.wait()
 
     async def run(
         self,

@@ -9,7 +9,7 @@ import logging
 from typing import Final
 
 from incus_actors.actors.host import Host
-from incus_actors.actors.instances.messages import Stop
+from incus_actors.actors.instances.messages import AwaitStop, Stop
 from incus_actors.actors.runtime.ref import ActorDeadError, ActorRef
 from incus_actors.errors import ApiError, BadRequestError
 from incus_actors.model.config_values import number_or
@@ -53,9 +53,19 @@ def _plan_of(host: Host, record: InstanceRecord) -> str:
     return "" if plan is None else f"{plan.id} {plan.created_at}"
 
 
+async def see_out_stop(ref: ActorRef, record: InstanceRecord, *, force: bool = False) -> None:
+    """Return when a stop or a restart is over that somebody has asked for before: it has no more time than the host gives."""
+    within_s = 0 if force else timeout_of(record)
+    try:
+        await ref.ask(AwaitStop(within_s), deadline_s=within_s + SAVE_S)
+    except ApiError as error:
+        _log.warning("instance %s is still being stopped: %s", record.name, error)
+
+
 async def stop_for_host(ref: ActorRef, record: InstanceRecord, *, force: bool, stateful: bool = False) -> None:
     """Return when the instance has stopped: cleanly within its time, or killed; `stateful`: with its memory kept, if that can be. Raises ApiError
     if it can't be killed."""
+    await see_out_stop(ref, record, force=force)
     if stateful:
         try:
             await ref.ask(Stop(keep_power=True, stateful=True), deadline_s=SAVE_S)
@@ -67,8 +77,8 @@ async def stop_for_host(ref: ActorRef, record: InstanceRecord, *, force: bool, s
         timeout_s = timeout_of(record)
         try:
             await ref.ask(Stop(timeout_s=timeout_s, keep_power=True), deadline_s=max(timeout_s, 0) + KILL_S)
-        except BadRequestError:
-            return  # it has stopped meanwhile
+        except BadRequestError as error:  # it has stopped meanwhile, or somebody has just begun with that anew
+            _log.debug("instance %s isn't asked to stop: %s", record.name, error)
         except ApiError as error:
             _log.warning("instance %s doesn't stop: %s", record.name, error)
         else:

@@ -103,8 +103,8 @@ class InstanceActor(Actor):
                 self._unrecorded |= {_POWER: power} if power else {}
                 await self._record()
                 return None
-            case AwaitStop():
-                return None if self._clean_stop is None else Later(self._clean_stop.wait())
+            case AwaitStop(within_s):
+                return None if self._clean_stop is None else Later(self._clean_stop.see_out(within_s))
             case StandStill(work):
                 await self._updates.stand_still(self._id, work, stopping=self._clean_stop is not None)
                 return None
@@ -213,7 +213,7 @@ class InstanceActor(Actor):
             return
         if status is RunStatus.RUNNING:
             raise BadRequestError("The instance is already running")
-        check_allowed(self._host, record)
+        check_allowed(self._host, record, caller)
         with nics.name_taken(self._host, record):
             await self._start_now(record, caller, action)
 
@@ -294,7 +294,7 @@ class InstanceActor(Actor):
             await self._host.driver.stop(self._host.spec_or_less(record), force=True, hurry=message.by_plan)
             await self._stopped(record, message.caller, "instance-stopped", message.keep_power)
             return None
-        self._clean_stop = CleanStop()
+        self._clean_stop = CleanStop(by_plan=message.by_plan, saves=message.stateful)
         return Later(self._stop_cleanly(record, message, self._clean_stop))
 
     def _check_running(self, record: InstanceRecord) -> None:

@@ -44,7 +44,9 @@ class Stop(msgspec.Struct, frozen=True):
 
 
 class AwaitStop(msgspec.Struct, frozen=True):
-    """Answered when no clean stop is under way any more."""
+    """Answered when no plan's clean stop is under way any more; with `within_s` nobody's: the instance is killed if it takes longer."""
+
+    within_s: float | None = None
 
 
 class Settle(msgspec.Struct, frozen=True):

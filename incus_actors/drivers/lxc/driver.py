@@ -227,6 +227,7 @@ class LxcDriver:
                 await self._host.write_limits(running, files)
             except (OSError, DriverError) as error:
                 log.warning("%s: its limits can't be written: %s", spec.name, error)
+                await self._host.take_limits_back(running, spec)
                 raise DriverError("setting cgroup item for the container failed") from error
             await self._host.projects.limit(spec)
             old, new = await on_pool(throttles.wanted, running.spec), await on_pool(throttles.wanted, spec)

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import logging
 import os
 import re
 import signal
@@ -28,7 +29,7 @@ from incus_actors.drivers.rootfs import RootfsOwners
 
 with lazy.imports():
     from incus_actors.drivers import measured
-    from incus_actors.drivers.limits import Machine, cpu_time_ns
+    from incus_actors.drivers.limits import Machine, changed_files, cpu_time_ns
     from incus_actors.drivers.lxc import nodes as lxc_nodes
     from incus_actors.drivers.lxc.config import (
         LxcMachine,
@@ -49,6 +50,8 @@ _STUBBORN_S = 0.5  #: who is still there after this may have frozen a part of hi
 _THAW = 'cat >/dev/null; printf %s "$1" >"$2"'
 _MODULE = re.compile(r"[A-Za-z0-9_][A-Za-z0-9_-]{0,62}")
 _LOCKS = Path("/run/lxc/lock")
+
+log = logging.getLogger(__name__)
 
 
 class LxcHost:
@@ -265,6 +268,16 @@ class LxcHost:
             if 0 < used.memory_limit_bytes < used.memory_usage_bytes:  # version 2 takes such a limit
                 raise DriverError("files that were pushed into its memory need more")
         await cgroups.write_limits(self.layout, running.group, files)
+
+    async def take_limits_back(self, running: RunningContainer, refused: InstanceSpec) -> None:
+        """Give a running container the limits that it had before some of `refused` were written. Each by itself: the one that the kernel has
+        refused may be refused again."""
+        files = changed_files(refused.config, running.spec.config, self.machine(), refused.disk_name)
+        for name, value in files.items():
+            try:
+                await self.write_limits(running, {name: value})
+            except (OSError, DriverError) as error:
+                log.warning("%s: %s can't be as it was: %s", refused.name, name, error)
 
     def _files_group(self, spec: InstanceSpec) -> str:
         return files_group(self.projects.above(spec.disk_name), spec)

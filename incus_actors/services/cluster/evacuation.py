@@ -13,7 +13,8 @@ from contextlib import contextmanager, nullcontext
 from uuid import uuid4
 
 from incus_actors.actors.cluster.evacuation_messages import EVACUATION_PATH, FollowEvacuation, UnfollowEvacuation
-from incus_actors.actors.cluster.evacuation_plans import EVACUATE, RESTORE, evacuee
+from incus_actors.actors.cluster.evacuation_plans import EVACUATE, RESTORE
+from incus_actors.actors.cluster.evacuees import evacuee
 from incus_actors.actors.host import Host
 from incus_actors.actors.plans.plans import Plans
 from incus_actors.actors.runtime.system import ActorSystem

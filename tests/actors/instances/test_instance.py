@@ -12,7 +12,7 @@ from incus_actors.actors.host import INSTANCES_PATH
 from incus_actors.actors.instances import instance
 from incus_actors.actors.instances.instance import InstanceActor
 from incus_actors.actors.instances.instances import ActorFor
-from incus_actors.actors.instances.messages import Delete, Restart, StandStill, Start, Stop
+from incus_actors.actors.instances.messages import AwaitStop, Delete, Restart, StandStill, Start, Stop
 from incus_actors.domain.instance_config import HIDDEN_PREFIX
 from incus_actors.drivers.base import DriverError, RunStatus
 from incus_actors.errors import ApiError, BadRequestError, UnavailableError
@@ -120,6 +120,7 @@ async def test_a_forced_stop_overtakes_a_clean_one_that_hangs(machine):
     await until(lambda: "stop c1" in machine.driver.calls)
     with pytest.raises(BadRequestError, match=r'^Instance is busy running a "stop" operation$'):
         await ref.ask(Start(), deadline_s=5)
+    await ref.ask(AwaitStop(), deadline_s=5)  # a plan that is undone waited for it, and meanwhile nobody could kill it
     await ref.ask(Stop(force=True), deadline_s=5)
     await clean
     assert machine.driver.running == {}

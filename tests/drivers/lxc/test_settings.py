@@ -75,6 +75,10 @@ async def test_limits_are_in_the_control_groups(lxc_machine: Machine) -> None:
     await driver.apply_limits(changed)
     assert value("memory", "memory.limit_in_bytes", "memory.max") == str(128 << 20)
     assert value("pids", "pids.max", "pids.max") == "99"
+    too_many = {"limits.memory": "96MiB", "limits.processes": "5000000"}  # for the kernel
+    with pytest.raises(DriverError, match="setting cgroup item"):
+        await driver.apply_limits(replace(changed, config=too_many))
+    assert value("memory", "memory.limit_in_bytes", "memory.max") == str(128 << 20)
     await driver.apply_limits(replace(changed, config={"limits.processes": "99"}))
     assert value("memory", "memory.limit_in_bytes", "memory.max") != str(128 << 20)
     assert (await driver.state(spec)).memory_total_bytes > 128 << 20

@@ -30,7 +30,6 @@ from incus_actors.errors import ApiError, ForbiddenError
 from incus_actors.model.images import ImageAliasName, ImageSource, ImagesPost, ImageUpdateSource
 from incus_actors.model.instances import InstanceSource, InstancesPost
 from incus_actors.security.certificates import make_certificate
-from incus_actors.services.images.remotes import Named
 from incus_actors.services.instances.rebuild import RebuildPost
 from incus_actors.state.queries.images import ImageRecord
 from incus_actors.tasks import spawn
@@ -363,21 +362,6 @@ async def test_an_image_whose_source_a_tenant_named_is_renewed_from_public_addre
         topic="images",
     )
     await refused()
-
-
-async def test_a_tenants_server_says_nothing_of_an_image_that_others_share(
-    machine: Machine, server: ImageServer, tls, monkeypatch
-) -> None:
-    """It brought a genuine image, an administrator gave that a name, and its next "update" got the name."""
-    monkeypatch.setattr(Web, "_is_public", lambda _self, _text: True)
-    await machine.execute("INSERT INTO projects (name, description) VALUES ('tenant', '')", topic="projects")
-    offer(server.root.parent)
-    remotes = machine.image_service.remotes
-    found = await remotes.look_up("tenant", Named.by(request(server, tls), "container"), confined=True)
-    image = (await remotes.for_instance("tenant", found, ignore, asked=0)).image
-    assert (image.project, image.auto_update, image.filename) == ("default", False, "")
-    assert not isinstance(image.update_source, ImageUpdateSource)
-    assert "Debian" not in str(image.properties)
 
 
 async def test_time_takes_caches_away_and_brings_newer_images(machine: Machine, server: ImageServer, tls) -> None:

@@ -1,0 +1,55 @@
+"""What a tenant does to keep a member from being emptied."""
+
+from __future__ import annotations
+
+import asyncio
+
+import pytest
+from instance_kit import until
+
+from incus_actors.actors.cluster import evacuation_plans
+from incus_actors.domain.members import MemberState
+from incus_actors.errors import BadRequestError, ForbiddenError
+from incus_actors.model.caller import Caller
+from incus_actors.model.instances import InstanceStatePut
+from incus_actors.tasks import spawn
+
+from .test_evacuation import cluster
+
+
+async def test_a_stop_without_an_end_holds_up_no_member(tmp_path):
+    """A tenant asked for one, and his init didn't listen. Nor does he start anything where all is to be empty."""
+    async with cluster(tmp_path) as here:
+        machine, life = here.members[1], here.members[1].instances.life
+        for name, mode in (("moves", "auto"), ("stays", "stop")):
+            await here.launch(1, name, cluster__evacuate=mode, boot__host_shutdown_timeout="0")
+        machine.driver.obeys = False
+        endless = InstanceStatePut(action="stop", timeout=-1)
+        stops = [spawn(life.change_state("default", name, endless), name="stop") for name in ("moves", "stays")]
+        await until(lambda: {"stop moves", "stop stays"} <= set(machine.driver.calls))
+        await here.change(1, "evacuate")
+        await asyncio.gather(*stops)
+        assert (machine.driver.running, here.state(1)) == ({}, MemberState.EVACUATED)
+        tenant = Caller("tls", "ab12", "", projects=frozenset({"default"}), trusted=True)
+        with pytest.raises(ForbiddenError, match="Cluster member is evacuated"):
+            await life.change_state("default", "stays", InstanceStatePut(action="start"), tenant)
+
+
+async def test_nobody_waits_behind_those_that_are_busy(tmp_path, monkeypatch):
+    """A refresh takes as long as the tenant's server likes."""
+    monkeypatch.setattr(evacuation_plans, "TRIES", 1_000_000)
+    monkeypatch.setattr(evacuation_plans, "AGAIN_S", 0.01)
+    async with cluster(tmp_path) as here:
+        for name in ("a1", "a2", "v1"):
+            await here.launch(1, name, start=False)
+        move = here.carrier.move
+
+        async def last_first(instance_id: int, target: int, origin: str, *, live: bool) -> None:
+            if instance_id != 3 and not here.carrier.moved:
+                raise BadRequestError('Instance is busy running a "copy" operation')
+            await move(instance_id, target, origin, live=live)
+
+        monkeypatch.setattr(here.carrier, "move", last_first)
+        await asyncio.wait_for(here.change(1, "evacuate"), 20)
+        assert here.carrier.moved[0] == "v1"
+        assert "1" not in {place[0] for place in here.places().values()}

@@ -52,6 +52,7 @@ from incus_actors.state.queries import networks as network_queries
 from incus_actors.state.queries.instances import InstanceRecord, PoolRecord
 from incus_actors.state.queries.projects import DEFAULT_PROJECT, owner_id, owner_of
 from incus_actors.state.queries.projects import project as project_of
+from incus_actors.state.reader import Reader
 
 with lazy.imports():
     from incus_actors.domain.networks import nic_filters, nics
@@ -274,9 +275,9 @@ class Host(Struct, dict=True):
             raise NotFoundError("Instance not found")
         return found
 
-    def pool(self, name: str) -> PoolRecord:
+    def pool(self, name: str, db: Reader | None = None) -> PoolRecord:
         """Return a pool that is usable here. Raises NotFoundError "Storage pool not found"."""
-        found = queries.pool(self.database(), name, self.member_id())
+        found = queries.pool(db or self.database(), name, self.member_id())
         if found is None or not found.usable or found.driver not in self.storage:
             raise NotFoundError("Storage pool not found")
         return found
@@ -300,11 +301,11 @@ class Host(Struct, dict=True):
         owner = owner_of(self.database(), project, "networks")
         return project if owner is None else owner.name
 
-    def volume_of(self, record: InstanceRecord) -> VolumeSpec:
+    def volume_of(self, record: InstanceRecord, db: Reader | None = None) -> VolumeSpec:
         """Return where the root volume of an instance is. Raises BadRequestError, NotFoundError without a pool."""
-        found = queries.root_pool(self.database(), record.node_id, record.project, record.name)
+        found = queries.root_pool(db or self.database(), record.node_id, record.project, record.name)
         _, device = root_disk(record.expanded_devices)
-        pool = self.pool(found or device.get("pool", ""))
+        pool = self.pool(found or device.get("pool", ""), db)
         return VolumeSpec(pool_spec(pool), record.name, record.project, record.type, volume_config(device))
 
     async def check_new(self, volume: VolumeSpec) -> None:

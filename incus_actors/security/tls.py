@@ -7,6 +7,7 @@ be taken for trust, which gateway/access.py decides per request by fingerprint.
 
 from __future__ import annotations
 
+import contextlib
 import hashlib
 import ssl
 from collections.abc import Callable
@@ -224,11 +225,16 @@ class TrustAnyClientContext(ssl.SSLContext):
         return super().__new__(cls, ssl.PROTOCOL_TLS_SERVER)
 
     def __init__(self, certificate_file: Path, key_file: Path) -> None:
-        self._openssl = _server_context(certificate_file, key_file)
+        self._shown = b""
+        self.reload(certificate_file, key_file)
 
     def reload(self, certificate_file: Path, key_file: Path) -> None:
         """Show another certificate from the next handshake on; open connections go on. Raises as the constructor."""
-        self._openssl = _server_context(certificate_file, key_file)
+        shown = b""
+        with contextlib.suppress(OSError):  # OpenSSL says what is wrong with them
+            shown = hashlib.sha256(certificate_file.read_bytes() + key_file.read_bytes()).digest()
+        if not shown or shown != self._shown:  # a context takes milliseconds, and most reloads are for other things
+            self._openssl, self._shown = _server_context(certificate_file, key_file), shown
 
     def wrap_bio(  # type: ignore[override]
         self,

@@ -31,6 +31,10 @@ _DDL = frozenset({"CREATE", "ALTER", "DROP"})
 _QUERY = frozenset({"SELECT", "VALUES", "WITH"})
 #: What ends a FROM clause.
 _AFTER_FROM = frozenset("WHERE GROUP HAVING WINDOW ORDER LIMIT UNION EXCEPT INTERSECT RETURNING ON ;".split())  # noqa: SIM905
+_WORD = re.compile(r"[A-Z_][A-Z_0-9$]*")
+#: Without any of these words and marks, wherever they stand, no rule has anything against a statement of data
+_TELLING = _UNORDERED_AGGREGATES | {"LIMIT", "ORDER"} | {name.upper() for name in (*TIME_FUNCTIONS, *TOO_NEW)}
+_ODD = re.compile(r";|\d[\w.]*_")
 
 
 class LintError(BadRequestError):
@@ -119,6 +123,15 @@ def _verb_of(items: list[_Item]) -> str:
 @lru_cache(maxsize=1024)
 def _judged(sql: str) -> tuple[str, str]:
     """Return the verb of one statement, and what is wrong with it, or nothing."""
+    words = _WORD.findall(sql.upper())
+    verb = words[0] if sql[:1].isalpha() and sql.isascii() else ""
+    plain = verb in {"SELECT", "UPDATE", "DELETE"} or (verb == "INSERT" and "SELECT" not in words)
+    if plain and _TELLING.isdisjoint(words) and not _ODD.search(sql):
+        return verb, ""  # most are like that, and taking one apart costs as much as running it
+    return _taken_apart(sql)
+
+
+def _taken_apart(sql: str) -> tuple[str, str]:
     scopes = _scopes(sql)
     top = scopes[0].items
     if top and top[-1] == ";":

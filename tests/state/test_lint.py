@@ -6,8 +6,10 @@ import sqlite3
 from contextlib import closing
 
 import pytest
+from hypothesis import given, strategies
 
 from incus_actors.model.transaction import Guard, Statement, Transaction
+from incus_actors.state import lint
 from incus_actors.state.lint import LintError, check_transaction
 
 
@@ -123,3 +125,18 @@ def test_guards_only_read() -> None:
     check_transaction(Transaction((), guards=(Guard("SELECT 1", (), ((1,),), "x"),)))
     with pytest.raises(LintError, match="only reads"):
         check_transaction(Transaction((), guards=(Guard("DELETE FROM t", (), (), "x"),)))
+
+
+PIECES = (
+    "( ) , ; ' \" -- /* */ \n a t 1 1_0 ? : SELECT FROM LIMIT ORDER BY group_concat concat date 'utc' VALUES".split(" ")
+)  # noqa: SIM905
+
+
+@given(
+    strategies.sampled_from(["INSERT ", "update ", "DELETE", "SELECT ", "CREATE ", " ", "é"]),
+    strategies.lists(strategies.sampled_from([*PIECES, " "]), max_size=8),
+    strategies.sampled_from(["", " "]),
+)
+def test_a_glance_says_what_taking_a_statement_apart_would(verb: str, pieces: list[str], between: str) -> None:
+    sql = verb + between.join(pieces)
+    assert lint._judged(sql) == lint._taken_apart(sql)

@@ -27,6 +27,7 @@ from incus_actors.state.queries import projects as project_queries
 from incus_actors.state.queries import volumes as queries
 from incus_actors.state.queries.projects import owner_id
 from incus_actors.state.queries.volumes import VolumeRow
+from incus_actors.state.reader import Reader
 
 with lazy.imports():
     from incus_actors.domain.networks.nics import check_names
@@ -66,7 +67,7 @@ def _row(host: Host, project: str, device: Mapping[str, str]) -> VolumeRow:
     return found[0]
 
 
-async def counted(host: Host, record: InstanceRecord) -> dict[str, Usage]:
+async def counted(host: Host, record: InstanceRecord, db: Reader | None = None) -> dict[str, Usage]:
     """Return what the pools count for the volumes of an instance, by device. One that can't be read is left out."""
     found: dict[str, Usage] = {}
     for name, device in record.expanded_devices.items():
@@ -74,7 +75,7 @@ async def counted(host: Host, record: InstanceRecord) -> dict[str, Usage]:
             continue
         with contextlib.suppress(ApiError):
             root = is_root_disk(device)
-            volume = host.volume_of(record) if root else spec_of(host, _row(host, record.project, device))
+            volume = host.volume_of(record, db) if root else spec_of(host, _row(host, record.project, device))
             driver = host.storage[volume.pool.driver]
             usage = await (disk_usage(driver.disk_path(volume)) if volume.is_disk else driver.counted(volume))
             if usage is not None:

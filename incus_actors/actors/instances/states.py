@@ -28,8 +28,10 @@ from incus_actors.model.config_values import is_true
 from incus_actors.model.instances import ZERO_TIME, InstanceCpu, InstanceMemory, InstanceState
 from incus_actors.model.network_values import parse_address, subnet_of
 from incus_actors.model.phases import Phase
+from incus_actors.state.kept_reader import KeptReader
 from incus_actors.state.queries import instances as queries
 from incus_actors.state.queries.instances import InstanceRecord
+from incus_actors.state.reader import Reader
 from incus_actors.tasks import let_others
 
 with lazy.imports():
@@ -86,10 +88,11 @@ class InstanceStatesActor(Actor):
 async def read_states(host: Host, records: Sequence[InstanceRecord], *, within_s: float) -> dict[int, InstanceState]:
     """Return the states of these instances of this member, by id; of those that can't be read in time only the status."""
     waiting, found = iter(records), dict[int, InstanceState]()
+    db = KeptReader(host.database())  # most are in the same pool
 
     async def read() -> None:
         for record in waiting:
-            found[record.id] = await read_state(host, record)
+            found[record.id] = await read_state(host, record, db)
             await asyncio.sleep(0)  # a hundred of them in a row would keep others from their turn
 
     with contextlib.suppress(TimeoutError):
@@ -119,12 +122,12 @@ def _as_told(record: InstanceRecord, status: RunStatus) -> RunStatus:
     return RunStatus.READY if ready else status
 
 
-async def read_state(host: Host, record: InstanceRecord) -> InstanceState:
+async def read_state(host: Host, record: InstanceRecord, db: Reader | None = None) -> InstanceState:
     """Return the whole state of an instance of this member; one that can't be read has status Error."""
     status = shown_status(host, record)
     if record.phase:
         return _brief(status)
-    used = await disks.counted(host, record)
+    used = await disks.counted(host, record, db)
     disk = {name: {"usage": usage.used_bytes, "total": usage.total_bytes} for name, usage in used.items()}
     if status is RunStatus.STOPPED:
         return replace(_brief(status), disk=disk)

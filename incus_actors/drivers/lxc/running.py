@@ -14,7 +14,7 @@ from collections.abc import Callable
 
 from incus_actors.drivers import processes
 from incus_actors.drivers.base import InstanceSpec, NetworkInterface, OnExit
-from incus_actors.drivers.networks.netlink import NamespaceNetwork, in_thread
+from incus_actors.drivers.networks.netlink import NamespaceNetwork, in_thread_with_others
 from incus_actors.drivers.processes import ProcessIdentity
 from incus_actors.tasks import spawn
 
@@ -113,7 +113,7 @@ class RunningContainer:
                 raise
 
         try:
-            network, found = await in_thread(ask)
+            network, found = await in_thread_with_others(ask)
         except OSError:  # it is ending under our eyes
             return None
         if self.init is init and self._monitor_pidfd >= 0:

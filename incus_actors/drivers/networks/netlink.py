@@ -17,20 +17,23 @@ import socket
 import struct
 import threading
 from collections.abc import Callable, Iterator
-from concurrent.futures import ThreadPoolExecutor
+from concurrent.futures import Future, ThreadPoolExecutor
 from itertools import islice
-from typing import Final, TypeVar
+from typing import Any, Final, TypeVar
 
 from msgspec import Struct
 from msgspec.structs import replace
 
 from incus_actors.drivers.base import NetworkAddress, NetworkInterface
+from incus_actors.tasks import spawn
 
 T = TypeVar("T")
 
 INTERFACES_MAX: Final = 256  #: of an instance that are told, and
 ADDRESSES_MAX: Final = 1024  #: ... addresses: root inside may have made millions
 _threads = ThreadPoolExecutor(4, "netlink")  #: of its own: who waits for the kernel keeps no other work waiting
+#: What has been asked in this turn of a loop, with where its answer goes; and who will ask it all
+_gathered: dict[asyncio.AbstractEventLoop, tuple[list[tuple[Callable[[], Any], Future[Any]]], asyncio.Task[None]]] = {}
 
 _CLONE_NEWNET = 0x40000000
 _SIOCGSKNS = 0x894C  #: which network namespace a socket is of
@@ -50,6 +53,30 @@ _DROPPED = ("packets_dropped_inbound", "packets_dropped_outbound")
 async def in_thread(ask: Callable[[], T]) -> T:
     """Return what `ask` returns, which talks to the kernel. Raises what it raises."""
     return await asyncio.get_running_loop().run_in_executor(_threads, ask)
+
+
+async def in_thread_with_others(ask: Callable[[], T]) -> T:
+    """Do the same, in one go with all who ask in this turn of the loop: the way to a thread and back costs more than a look at an instance."""
+    loop, answer = asyncio.get_running_loop(), Future[T]()
+    if loop not in _gathered:
+        _gathered[loop] = [], spawn(_ask_all(loop), name="questions to the kernel")
+    questions, asking = _gathered[loop]
+    questions.append((ask, answer))
+    await asyncio.shield(asking)
+    return answer.result()
+
+
+async def _ask_all(loop: asyncio.AbstractEventLoop) -> None:
+    questions, _ = _gathered.pop(loop)
+
+    def ask_all() -> None:
+        for ask, answer in questions:
+            try:
+                answer.set_result(ask())
+            except Exception as error:  # of who has asked this
+                answer.set_exception(error)
+
+    await in_thread(ask_all)
 
 
 def in_namespace(path: str, kind: int, action: Callable[[], int]) -> int:

@@ -288,8 +288,7 @@ class JoinService:
 
     async def _finish(self) -> None:
         self._identity.refresh()
-        await asyncio.to_thread(self._journal.finish)
-        await self._hooks.reload_listeners()
+        await asyncio.gather(asyncio.to_thread(self._journal.finish), self._hooks.reload_listeners())
         log.info("this server is now member %s", self._identity.name)
 
     async def _go_back(self) -> None:

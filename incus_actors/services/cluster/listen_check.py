@@ -6,6 +6,7 @@ Owns the trial bind with Go's words for what goes wrong; called by ServerConfigS
 from __future__ import annotations
 
 import asyncio
+import contextlib
 import errno
 import os
 import socket
@@ -73,6 +74,10 @@ async def check_reachable(address: str) -> None:
 async def _resolve(key: str, address: str, host: str, port: int) -> tuple[int, tuple[str, int]]:
     if is_wildcard(host):
         return (socket.AF_INET, ("0.0.0.0", port)) if host == "0.0.0.0" else (socket.AF_INET6, ("::", port))  # noqa: S104
+    with contextlib.suppress(ValueError):  # an address needs no thread that asks for it
+        if "%" not in host:
+            given = ip_address(host)
+            return socket.AF_INET if given.version == 4 else socket.AF_INET6, (str(given), port)
     try:
         found = await asyncio.get_running_loop().getaddrinfo(host, port, type=socket.SOCK_STREAM)
     except OSError:

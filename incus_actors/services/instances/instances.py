@@ -130,7 +130,7 @@ class InstanceService:
                     await turn()
                     for instance_id, rows in snapshot_queries.by_ids(snapshot, ids).items():
                         snapshots.setdefault(instance_id, []).extend(rows)
-            backups = volume_queries.instance_backups(snapshot) if full else {}
+            backups = volume_queries.instance_backups(snapshot) if full and records else {}
         by_member: dict[int, list[InstanceRecord]] = {}
         for record in records:
             by_member.setdefault(record.node_id, []).append(record)

@@ -1,13 +1,15 @@
 from __future__ import annotations
 
+import asyncio
 import os
 import subprocess
+import threading
 from pathlib import Path
 
 import pytest
 
 from incus_actors.drivers.networks import netlink
-from incus_actors.drivers.networks.netlink import NamespaceNetwork, in_namespace
+from incus_actors.drivers.networks.netlink import NamespaceNetwork, in_namespace, in_thread_with_others
 
 pytestmark = pytest.mark.real
 
@@ -54,3 +56,13 @@ def test_a_process_that_is_gone() -> None:
         NamespaceNetwork(4_000_000)
     with pytest.raises(OSError, match=r"Invalid argument|not permitted"):
         in_namespace("/proc/self/ns/uts", 0x40000000, lambda: 0)
+
+
+async def test_who_ask_together_go_to_a_thread_together_and_fail_alone() -> None:
+    def fails() -> int:
+        raise ProcessLookupError
+
+    asks = (threading.get_ident, fails, *[threading.get_ident] * 8)
+    first, failed, *others = await asyncio.gather(*map(in_thread_with_others, asks), return_exceptions=True)
+    assert isinstance(failed, ProcessLookupError)
+    assert set(others) == {first} != {threading.get_ident()}

@@ -78,7 +78,9 @@ def test_what_is_proposed_is_what_the_migrations_do():
     assert len(capture.names()) == schema.SCHEMA_VERSION
     [transaction] = schema.pending_migrations(0)
     proposed = [statement.sql for statement in transaction.statements if not statement.parameters]
-    assert proposed == [sql for version in capture.capture() for sql in version], "run tools/capture_migrations.py"
+    captured = [sql for version in capture.capture() for sql in version]
+    triggers_last = sorted(captured, key=lambda sql: sql.startswith("CREATE TRIGGER"))
+    assert proposed == triggers_last, "run tools/capture_migrations.py"
 
 
 def test_proposing_needs_no_sqlite_utils():

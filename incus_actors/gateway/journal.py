@@ -206,7 +206,7 @@ class Journal:
         self._sleepers = _Sleepers()
         self._ticking = False
         #: The last portion for somebody who sees everything, by position and pattern: the next of a crowd gets the same
-        self._shared: dict[tuple[int, str], _Portion] = {}
+        self._shared: tuple[tuple[int, str], _Portion] | None = None
         self._turnstile = Turnstile()
         self._telling: WeakValueDictionary[str, asyncio.Semaphore] = WeakValueDictionary()
 
@@ -218,7 +218,8 @@ class Journal:
             self._restart()
             self._sleepers.wake_all(changed=True)
             return
-        added, self._shared = tuple(changes), {}
+        added = tuple(changes)
+        self._shared = None
         for change in added:
             self._ring.append(change)
             self._end += 1
@@ -233,7 +234,7 @@ class Journal:
     def _restart(self) -> None:
         """What led to this state isn't in memory."""
         self._ring.clear()
-        self._shared = {}
+        self._shared = None
         self._bytes = 0
         self._floor = self._reached = position_of(self._database)
 
@@ -291,14 +292,14 @@ class Journal:
 
     def _recent(self, position: int, pattern: str, wanted: Callable[[Change], bool], viewer: Viewer) -> _Portion | None:
         """Return what is next of the changes in memory; None if the viewer has other rights since."""
-        if viewer.sees_everything and (position, pattern) in self._shared:
-            return self._shared[position, pattern]
+        if viewer.sees_everything and self._shared and self._shared[0] == (position, pattern):
+            return self._shared[1]
         changes = self._behind(position) or []
         if _make_another(changes, viewer):
             return None
         portion = _portion(changes, self._reached, wanted)
         if viewer.sees_everything and not any(map(_is_decisive, changes)):
-            self._shared = {(position, pattern): portion}
+            self._shared = (position, pattern), portion
         return portion
 
     async def _never_was(self, position: int) -> bool:

@@ -127,14 +127,13 @@ def test_guards_only_read() -> None:
         check_transaction(Transaction((), guards=(Guard("DELETE FROM t", (), (), "x"),)))
 
 
-PIECES = (
-    "( ) , ; ' \" -- /* */ \n a t 1 1_0 ? : SELECT FROM LIMIT ORDER BY group_concat concat date 'utc' VALUES".split(" ")
-)  # noqa: SIM905
+MARKS = ["(", ")", ",", ";", "'", '"', "--", "/*", "*/", "\n", " ", "a", "1", "1_0", "?", ":", "'utc'"]
+WORDS = ["SELECT", "FROM", "LIMIT", "ORDER", "BY", "VALUES", "group_concat", "concat", "date"]
 
 
 @given(
     strategies.sampled_from(["INSERT ", "update ", "DELETE", "SELECT ", "CREATE ", " ", "é"]),
-    strategies.lists(strategies.sampled_from([*PIECES, " "]), max_size=8),
+    strategies.lists(strategies.sampled_from(MARKS + WORDS), max_size=8),
     strategies.sampled_from(["", " "]),
 )
 def test_a_glance_says_what_taking_a_statement_apart_would(verb: str, pieces: list[str], between: str) -> None:

@@ -34,7 +34,9 @@ async def three(root: Path, network: Network) -> dict[int, ConsensusRuntime]:
     runtimes = await grown(root, network)
     for number in range(5):
         await applied(leading(runtimes), insert(number))
-    await until(lambda: all(runtime.database.scalar(COUNT) == 5 for runtime in runtimes.values()))
+    for runtime in runtimes.values():
+        await runtime.read_barrier()  # before that the last one to come may not even have the table
+        assert runtime.database.scalar(COUNT) == 5
     return runtimes
 
 

@@ -57,7 +57,7 @@ from incus_actors.domain.placement import Candidate
 from incus_actors.drivers.networks.neighbours import forget_unresolved
 from incus_actors.drivers.networks.netlink import in_thread
 from incus_actors.errors import ApiError
-from incus_actors.gateway.event_relay import EventRelay, EventRelayActor
+from incus_actors.gateway.events.relay import EventRelay, EventRelayActor
 from incus_actors.gateway.image_transfer import MemberImages
 from incus_actors.gateway.routing import Routing
 from incus_actors.gateway.volume_transfer import MemberVolumes

@@ -27,7 +27,7 @@ from incus_actors.daemon.parts import Parts, build_parts
 from incus_actors.daemon.state_setup import prepare_state, wait_for_state
 from incus_actors.drivers.registry import Drivers
 from incus_actors.errors import ApiError, UnavailableError
-from incus_actors.gateway.log_events import EventLogHandler
+from incus_actors.gateway.events.log_lines import EventLogHandler
 from incus_actors.model.api_extensions import API_EXTENSIONS
 from incus_actors.rest.app import build_app
 from incus_actors.rest.calls import Calls

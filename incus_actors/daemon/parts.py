@@ -27,7 +27,7 @@ from incus_actors.drivers.qemu.host import KEY as EMULATION
 from incus_actors.drivers.registry import Drivers
 from incus_actors.errors import UnavailableError
 from incus_actors.gateway.access import Access, read_trusted_certificates
-from incus_actors.gateway.events import EventHub
+from incus_actors.gateway.events.hub import EventHub
 from incus_actors.gateway.forwarding import Forwarder
 from incus_actors.gateway.journal import Journal
 from incus_actors.gateway.operations import Operations

@@ -20,7 +20,7 @@ from incus_actors.drivers.networks.bridge import NetworkDriver
 from incus_actors.drivers.networks.network_helper import NetworkHelper
 from incus_actors.drivers.registry import Drivers, choose_drivers
 from incus_actors.gateway.detour import Detours
-from incus_actors.gateway.events import EventHub
+from incus_actors.gateway.events.hub import EventHub
 from incus_actors.gateway.forwarding import Forwarder
 from incus_actors.gateway.hooks import Hook, Hooks
 from incus_actors.gateway.operations import Operations

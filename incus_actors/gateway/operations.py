@@ -20,7 +20,7 @@ import msgspec
 from msgspec import Struct
 
 from incus_actors.errors import ApiError, BadRequestError, MemberError, NotFoundError
-from incus_actors.gateway.events import EventHub, timestamp
+from incus_actors.gateway.events.hub import EventHub, timestamp
 from incus_actors.model.host_paths import told_to
 from incus_actors.tasks import spawn
 
@@ -341,7 +341,7 @@ class Operations:
         self.tokens = tokens
         self.clock_ns = clock_ns
         self._kept_s = kept_s
-        #: Set by the composition root: other members' operations (gateway/event_relay.py).
+        #: Set by the composition root: other members' operations (gateway/events/relay.py).
         self.elsewhere: Callable[[Scope], Awaitable[list[dict[str, Any]]]] | None = None
         self._operations: dict[str, Operation] = {}
         self._of_tenants: Counter[str] = Counter()  #: running ones of clients that are limited to projects

@@ -1,6 +1,6 @@
 """Telling everybody what has happened to an object ("instance-started").
 
-Owns the signature that services and actors program against; gateway/events.py implements it.
+Owns the signature that services and actors program against; gateway/events/hub.py implements it.
 """
 
 from __future__ import annotations

@@ -22,7 +22,7 @@ with lazy.imports():
 
 if TYPE_CHECKING:
     from incus_actors.consensus.api import Consensus
-    from incus_actors.gateway.events import EventHub
+    from incus_actors.gateway.events.hub import EventHub
     from incus_actors.gateway.forwarding import Forwarder
     from incus_actors.gateway.hooks import Hooks
     from incus_actors.gateway.operations import Operations

@@ -23,7 +23,7 @@ from incus_actors.drivers.base import DriverError
 from incus_actors.drivers.guest_sockets import GuestSockets
 from incus_actors.drivers.images.base import ImageFiles
 from incus_actors.errors import ApiError, BadRequestError, NotFoundError
-from incus_actors.gateway.events import timestamp
+from incus_actors.gateway.events.hub import timestamp
 from incus_actors.gateway.image_transfer import write_file
 from incus_actors.gateway.turnstile import Turnstile
 from incus_actors.rest.pacing import Pace, PacedSocket

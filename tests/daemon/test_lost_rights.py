@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 
 from incus_actors.daemon.lost_rights import REASON, end_operations
-from incus_actors.gateway.events import EventHub
+from incus_actors.gateway.events.hub import EventHub
 from incus_actors.gateway.operations import Operation, Operations
 from incus_actors.model.caller import Caller
 

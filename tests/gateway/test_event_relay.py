@@ -14,9 +14,9 @@ import pytest
 
 from incus_actors.actors.runtime.actor import ChildSpec
 from incus_actors.actors.runtime.system import ActorSystem
-from incus_actors.gateway import event_relay
-from incus_actors.gateway.event_relay import EventMark, EventRelay, EventRelayActor, OperationsQuery
-from incus_actors.gateway.events import EVENT_BYTES_MAX, Event, EventHub, Subscription
+from incus_actors.gateway.events import relay as event_relay
+from incus_actors.gateway.events.hub import EVENT_BYTES_MAX, Event, EventHub, Subscription
+from incus_actors.gateway.events.relay import EventMark, EventRelay, EventRelayActor, OperationsQuery
 from incus_actors.gateway.operations import Operation, Operations, Scope
 from incus_actors.transport.frames import ActorFrame, FrameKind
 

@@ -6,8 +6,8 @@ import asyncio
 import json
 import logging
 
-from incus_actors.gateway.events import EventHub
-from incus_actors.gateway.log_events import EventLogHandler
+from incus_actors.gateway.events.hub import EventHub
+from incus_actors.gateway.events.log_lines import EventLogHandler
 
 
 async def test_records_become_events_while_somebody_listens() -> None:

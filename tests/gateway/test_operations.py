@@ -10,7 +10,7 @@ import pytest
 
 from incus_actors.errors import BadRequestError, MemberError, NotFoundError
 from incus_actors.gateway import operations
-from incus_actors.gateway.events import EventHub
+from incus_actors.gateway.events.hub import EventHub
 from incus_actors.gateway.operations import Operation, OperationReport, Operations
 from incus_actors.model.caller import Caller
 

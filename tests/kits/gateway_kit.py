@@ -19,7 +19,7 @@ from aiohttp import web
 from incus_actors.consensus.core.types import Configuration, Member
 from incus_actors.errors import UnavailableError
 from incus_actors.gateway.access import Access, read_trusted_certificates
-from incus_actors.gateway.events import EventHub
+from incus_actors.gateway.events.hub import EventHub
 from incus_actors.gateway.forwarding import Forwarder
 from incus_actors.gateway.operations import Operations
 from incus_actors.gateway.routing import Routing

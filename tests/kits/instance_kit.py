@@ -42,7 +42,7 @@ from incus_actors.drivers.storage.dir import DirStorage
 from incus_actors.drivers.storage.specs import PoolSpec
 from incus_actors.errors import UnavailableError
 from incus_actors.gateway.access import Access
-from incus_actors.gateway.events import EventHub
+from incus_actors.gateway.events.hub import EventHub
 from incus_actors.gateway.operations import Operations
 from incus_actors.gateway.routing import Routing
 from incus_actors.model.images import ImageAliasPost

@@ -7,7 +7,7 @@ from pathlib import Path
 import pytest
 
 from incus_actors.errors import MemberError
-from incus_actors.gateway.events import EventHub
+from incus_actors.gateway.events.hub import EventHub
 from incus_actors.gateway.operations import Operation, Operations
 from incus_actors.model.caller import Caller
 from incus_actors.model.host_paths import told_to

@@ -32,7 +32,7 @@ from incus_actors.state.transactions import cluster as cluster_transactions
 NO_MATCH = "No matching cluster join operation found"
 EXPIRED = "Token has expired"
 
-Publish = Callable[[Literal["operation"], dict[str, Any]], None]  #: gateway.events.EventHub.publish
+Publish = Callable[[Literal["operation"], dict[str, Any]], None]  #: gateway.events.hub.EventHub.publish
 
 
 class JoinTokens:

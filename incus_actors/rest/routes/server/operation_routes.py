@@ -17,7 +17,7 @@ from aiohttp import WSMsgType, web
 
 from incus_actors import lazy
 from incus_actors.errors import BadRequestError, ForbiddenError, MemberError, NotFoundError
-from incus_actors.gateway.events import SlowSubscriberError, Subscription
+from incus_actors.gateway.events.hub import SlowSubscriberError, Subscription
 from incus_actors.gateway.operations import Operation, Scope, member_of
 from incus_actors.gateway.upgrades import cancelled_when_gone
 from incus_actors.model.caller import Caller

@@ -13,7 +13,7 @@ from cluster_kit import Server, servers, until
 from gateway_kit import free_port
 
 from incus_actors.gateway.access import Access, read_trusted_certificates
-from incus_actors.gateway.events import EventHub
+from incus_actors.gateway.events.hub import EventHub
 from incus_actors.gateway.forwarding import Forwarder
 from incus_actors.gateway.operations import Operations
 from incus_actors.gateway.routing import Routing

@@ -10,7 +10,7 @@ import asyncio
 import logging
 from typing import Any
 
-from incus_actors.gateway.events import EventHub
+from incus_actors.gateway.events.hub import EventHub
 
 _STANDARD = frozenset(vars(logging.makeLogRecord({}))) | {"message", "asctime"}
 

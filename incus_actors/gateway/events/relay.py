@@ -25,7 +25,8 @@ from incus_actors.actors.runtime.messages import Terminated
 from incus_actors.actors.runtime.parts import first_part
 from incus_actors.actors.runtime.ref import AskError
 from incus_actors.errors import ApiError
-from incus_actors.gateway.event_messages import (
+from incus_actors.gateway.events.hub import Event, EventHub, timestamp
+from incus_actors.gateway.events.messages import (
     EventBatch,
     EventMark,
     EventReplay,
@@ -33,7 +34,6 @@ from incus_actors.gateway.event_messages import (
     OperationsQuery,
     RelayedEvent,
 )
-from incus_actors.gateway.events import Event, EventHub, timestamp
 from incus_actors.gateway.operations import EVERYTHING, FAILURE, SUCCESS, Operations, Scope
 
 if TYPE_CHECKING:

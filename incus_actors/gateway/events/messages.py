@@ -1,6 +1,6 @@
 """What members say to each other about events and operations.
 
-Owns only data; sent and received by event_relay.py.
+Owns only data; sent and received by relay.py.
 """
 
 from __future__ import annotations
@@ -12,7 +12,7 @@ from incus_actors.actors.runtime.messages import remote_message
 
 @remote_message("gateway.event")
 class RelayedEvent(msgspec.Struct, frozen=True, array_like=True):
-    """One event as it travels; see gateway.events.Event."""
+    """One event as it travels; see gateway.events.hub.Event."""
 
     kind: str
     project: str | None

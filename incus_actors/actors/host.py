@@ -36,7 +36,7 @@ from incus_actors.drivers.commands import in_a_hurry
 from incus_actors.drivers.images.base import ImageStore
 from incus_actors.drivers.instances import InstanceDrivers
 from incus_actors.drivers.rsync import Wire
-from incus_actors.drivers.storage.base import StorageDriver
+from incus_actors.drivers.storage.base import Nests, StorageDriver
 from incus_actors.drivers.storage.generations import Generations
 from incus_actors.drivers.storage.pool_threads import on_pool
 from incus_actors.drivers.storage.specs import PoolSpec, VolumeSpec
@@ -238,6 +238,15 @@ class Host(Struct, dict=True):
     starting: set[int] = field(default_factory=set)  #: instances that don't run yet, but whose names count already
     #: Of plans that somebody here is about to run (actors/plans/plans.py)
     claims: set[str] = field(default_factory=set)
+
+    def __post_init__(self) -> None:
+        for driver in self.storage.values():
+            if isinstance(driver, Nests):
+                driver.is_restricted = self._is_restricted
+
+    def _is_restricted(self, project: str) -> bool:
+        found = project_of(self.database(), project)
+        return found is not None and restricted(found.config)
 
     def now(self) -> str:
         """Return the time for new rows, RFC 3339."""

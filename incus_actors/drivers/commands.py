@@ -58,6 +58,12 @@ class Within(Struct, frozen=True):
         return [*patient, *(word for pair in given for word in pair), "--", *argv]
 
 
+def no_mounts() -> tuple[str, ...]:
+    """Return the option that keeps tar and rsync out of what is mounted in a tree. Confined they see no such mounts, and need none: it would
+    keep them out of subvolumes of btrfs, too."""
+    return () if os.geteuid() == 0 else ("--one-file-system",)
+
+
 def confined_helper(
     name: str, *arguments: str, reads: Sequence[Path] = (), writes: Sequence[Path] = (), patient: bool = True
 ) -> list[str]:

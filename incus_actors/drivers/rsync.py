@@ -17,7 +17,7 @@ SILENCE: Final = ("--filter=-x security.selinux",)
 _ACCEPTED: Final = (0, VANISHED)
 _DAY_S: Final = 24 * 3600.0
 #: With everything that a file can have, and changes of less than a second noticed.
-_WHOLE: Final = ("--numeric-ids", "--sparse", "--modify-window=-1", "--delete", "--one-file-system", *SILENCE)
+_WHOLE: Final = ("--numeric-ids", "--sparse", "--modify-window=-1", "--delete", *commands.no_mounts(), *SILENCE)
 #: rsync wants a remote shell to talk through. Ours joins it with the standard input and output that it was started with, and ends as
 #: soon as the other side has said all: rsync waits for that.
 _KEEP: Final = ("sh", "-c", 'exec "$@" 3<&0 4>&1 </dev/null >/dev/null', "rsync")

@@ -132,8 +132,7 @@ class Handover:
 
         async def close() -> None:
             await stop()
-            at = moment()
-            wish = Subject(kept.volume, chain.last, name, always=True, attached=kept.attached, leaves=True)
+            at, wish = moment(), Subject(kept.volume, chain.last, name, always=True, attached=kept.attached)
             found = await generations.capture(kept.pool, [wish])
             if name not in found.made:
                 raise MemberError(found.failed.get(name) or "The volume can't be kept as it is")

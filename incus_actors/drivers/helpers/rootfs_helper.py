@@ -21,6 +21,9 @@ from conversation import receive, send  # type: ignore[import-not-found]
 
 _CLONE_NEWUSER = 0x10000000
 _SUBVOLUME_INODE = 256  #: of the root of each
+_GET_FLAGS, _SET_FLAGS = (  #: of a subvolume
+    (0x40089419, 0x8008941A) if os.uname().machine.startswith(("ppc", "mips")) else (0x80089419, 0x4008941A)
+)
 _OPEN_TREE, _MOUNT_SETATTR = 428, 442  # the same numbers on every architecture
 _OPEN_TREE_CLONE, _AT_EMPTY_PATH, _MOUNT_ATTR_IDMAP = 1, 0x1000, 0x00100000
 OPEN_MAX = 256  #: directories above each other, of a tree that may be as deep, and as wide, as a tenant likes
@@ -64,34 +67,51 @@ def shift(control: int, request: dict[str, str]) -> None:
     new = int(request["to_uid"]), int(request["to_gid"])
     size = int(request["size"])
     count = 0
-    for directory, names in walk(request["path"]):
-        for name in names:
-            count += 1
-            shift_one(directory, name, old, new, size)
+    with contextlib.ExitStack() as unlocked:
+        for directory, names in walk(request["path"]):
+            for name in names:
+                count += 1
+                if os.stat(name, dir_fd=directory, follow_symlinks=False).st_ino == _SUBVOLUME_INODE:
+                    unlock(directory, name, unlocked)
+                shift_one(directory, name, old, new, size)
     send(control, count=str(count))
 
 
+def unlock(directory: int, name: str, until: contextlib.ExitStack) -> None:
+    """If this is a read-only subvolume of btrfs, make it writable for a while. Raises OSError."""
+    inner = directory_in(directory, name, os.O_RDONLY | os.O_DIRECTORY | os.O_NOFOLLOW)
+    if inner < 0:
+        return
+    if os.fstat(inner).st_dev == os.fstat(directory).st_dev or not any(
+        flags := fcntl.ioctl(inner, _GET_FLAGS, bytes(8))
+    ):
+        os.close(inner)
+        return
+    until.callback(os.close, inner)
+    fcntl.ioctl(inner, _SET_FLAGS, bytes(8))
+    until.callback(fcntl.ioctl, inner, _SET_FLAGS, flags)
+
+
 def walk(path: str):  # type: ignore[no-untyped-def]
-    """Yield (descriptor of a directory, names in it), the top as (descriptor, ["."]) first; one device only.
+    """Yield (descriptor of a directory, names in it), the top as (descriptor, ["."]) first; one mount only.
 
     Raises OSError for one that is moved meanwhile: what is above it could be the host's.
     """
     flags = os.O_RDONLY | os.O_DIRECTORY | os.O_NOFOLLOW
     top = os.open(path, flags)
-    device = os.fstat(top).st_dev
     yield top, ["."]
     names = os.listdir(top)
     yield top, names
-    way = [[top, os.fstat(top).st_ino]]  #: from the top to here: descriptor (-1: closed) and number
+    way = [[top, *identity(top)]]  #: from the top to here: descriptor (-1: closed), device and number
     left = [names]  #: what is still to be seen in each
     try:
         while way:
             here = way[-1][0]
             if left[-1]:
-                inner = directory_in(here, left[-1].pop(), device, flags)
+                inner = directory_in(here, left[-1].pop(), flags)
                 if inner >= 0:
                     names = os.listdir(inner)
-                    way.append([inner, os.fstat(inner).st_ino])
+                    way.append([inner, *identity(inner)])
                     left.append(list(names))
                     yield inner, names
                 if len(way) > OPEN_MAX and way[-OPEN_MAX - 1][0] >= 0:
@@ -100,24 +120,43 @@ def walk(path: str):  # type: ignore[no-untyped-def]
                 continue
             if len(way) > 1 and way[-2][0] < 0:
                 way[-2][0] = os.open("..", flags, dir_fd=here)
-                if os.fstat(way[-2][0]).st_ino != way[-2][1]:
+                if identity(way[-2][0]) != way[-2][1:]:
                     raise OSError(errno.ESTALE, "a directory was moved meanwhile")
             way.pop()
             left.pop()
             os.close(here)
     finally:
-        for here, _ in way:
+        for here, *_ in way:
             if here >= 0:
                 os.close(here)
 
 
-def directory_in(directory: int, name: str, device: int, flags: int) -> int:
-    """Return a descriptor of a directory in another one, -1 if that is none, or another device's."""
+def identity(descriptor: int) -> list[int]:
+    """Return what tells a directory from all others."""
+    found = os.fstat(descriptor)
+    return [found.st_dev, found.st_ino]
+
+
+def directory_in(directory: int, name: str, flags: int) -> int:
+    """Return a descriptor of a directory in another one, -1 if that is none, or another mount's. A subvolume of btrfs is another device."""
     with contextlib.suppress(NotADirectoryError, FileNotFoundError):
         found = os.stat(name, dir_fd=directory, follow_symlinks=False)
-        if stat.S_ISDIR(found.st_mode) and found.st_dev == device:
+        if not stat.S_ISDIR(found.st_mode):
+            return -1
+        if found.st_dev == os.fstat(directory).st_dev:
             return os.open(name, flags, dir_fd=directory)
+        if found.st_ino == _SUBVOLUME_INODE:
+            inner = os.open(name, flags, dir_fd=directory)
+            if mount_of(inner) == mount_of(directory):
+                return inner
+            os.close(inner)
     return -1
+
+
+def mount_of(descriptor: int) -> str:
+    """Return what tells the mount that something open is in."""
+    with open(f"/proc/self/fdinfo/{descriptor}") as file:
+        return next(line for line in file if line.startswith("mnt_id:"))
 
 
 def shift_one(directory: int, name: str, old: tuple[int, int], new: tuple[int, int], size: int) -> None:

@@ -5,7 +5,7 @@ Owns the protocol StorageDriver. Implemented by dir.py, btrfs/, zfs/ and lvm/, c
 
 from __future__ import annotations
 
-from collections.abc import AsyncGenerator, AsyncIterator, Collection, Mapping, Sequence
+from collections.abc import AsyncGenerator, AsyncIterator, Callable, Collection, Mapping, Sequence
 from contextlib import AbstractAsyncContextManager
 from pathlib import Path
 from typing import Protocol, runtime_checkable
@@ -208,6 +208,17 @@ class Recounts(Protocol):
 
     async def recount(self) -> None:
         """Make them hold again where they don't; called every few seconds. Says in the log what it can't do."""
+
+
+@runtime_checkable
+class Nests(Protocol):
+    """A StorageDriver in whose volumes an instance can make subvolumes. No quota holds for those, so it asks whether a project `is_restricted`
+    before it brings any there."""
+
+    is_restricted: Callable[[str], bool]
+
+    def renewing(self, volume: VolumeSpec) -> AbstractAsyncContextManager[None]:
+        """In the block rsync makes a volume what another one is; afterwards it has the same subvolumes. Raises DriverError."""
 
 
 @runtime_checkable

@@ -37,8 +37,7 @@ class Subject(Struct, frozen=True):
     """A volume that is looked at. `last`: its newest generation here, "" without one; `new`: the name of the next; `always`: there is to be a
     next one even if nothing has changed; `busy`: it had changed the last time, so it probably has again. `snapshots`: those that are to be
     kept as generations, too: by their names, under which name. `attached`: other volumes, by keys, that belong to every generation of this one:
-    all as they were at the same moment; their snapshots are called "KEY/NAME". `still`: how to have nobody write to it.
-    `leaves`: the volumes go afterwards, so a generation that lacks some of their files won't do."""
+    all as they were at the same moment; their snapshots are called "KEY/NAME". `still`: how to have nobody write to it."""
 
     volume: VolumeSpec
     last: str
@@ -48,7 +47,6 @@ class Subject(Struct, frozen=True):
     snapshots: Mapping[str, str] = field(default_factory=dict)
     attached: Mapping[str, VolumeSpec] = field(default_factory=dict)
     still: Still = at_once
-    leaves: bool = False
 
 
 class Captured(Struct, frozen=True):

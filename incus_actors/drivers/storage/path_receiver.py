@@ -78,10 +78,15 @@ class PathReceiver:
     async def _keep_snapshot(self, snapshot: str, item: Path) -> Path:
         path = self._storage.snapshot_path(self._volume, snapshot)
         await on_pool(path.parent.mkdir, mode=0o700, exist_ok=True)
-        await self._storage.settle(item, path, readonly=True)
+        await self._settle(item, path, readonly=True)
         if await on_pool(item.exists):
             await self._storage.drop_tree(item)
         return path
+
+    async def _settle(self, item: Path, path: Path, *, readonly: bool = False) -> None:
+        if self._form in (TAR, BACKUP):
+            await self._storage.unflatten(self._volume, item)
+        await self._storage.settle(item, path, readonly=readonly)
 
     async def tidy(self) -> None:
         """Remove what has only helped. Raises DriverError."""
@@ -97,7 +102,7 @@ class PathReceiver:
         path = storage.volume_path(volume)
         ready = trees.unfinished(path.parent)
         try:
-            await storage.settle(self._last, ready)
+            await self._settle(self._last, ready)
             await storage.hold(volume, ready, strict=not self._moves)
             await on_pool(ready.rename, path)
         finally:

@@ -379,7 +379,7 @@ def tar_of(
     if notes is not None:
         renamed += [f"--listed-incremental={notes / 'files'}", "--no-check-device", *_NO_NEWS]
     left_out = ["--anchored", "--no-wildcards", *(f"--exclude=./{name}" for name in without)]
-    options = ("--one-file-system", *TAR_OPTIONS, *renamed, *left_out)
+    options = (*commands.no_mounts(), *TAR_OPTIONS, *renamed, *left_out)
     command = ("tar", "--create", "--file=-", f"--directory={path}", *options, ".")
     more = () if besides is None else (f"--directory={besides.parent}", besides.name)
     reads = (path,) if besides is None else (path, besides.parent)

@@ -75,6 +75,9 @@ class PathTrees(PoolPaths):
         """Give a finished tree its place; the source may stay behind, to be dropped."""
         await on_pool(source.rename, target)
 
+    async def unflatten(self, volume: VolumeSpec, tree: Path) -> None:
+        """In a tree that has come file by file, make subvolumes of the directories that were such where it came from. Raises DriverError."""
+
     async def persist(self, tree: Path) -> None:
         """Return when a tree that has come in would outlast a loss of power, under this name. Raises DriverError."""
         await trees.sync(tree)

@@ -14,6 +14,7 @@ from collections.abc import Collection, Iterator
 from io import BufferedReader
 
 _DEVICE, _INODE, _NAME, _HEAD = 3, 4, 5, 6  #: of the fields of a directory; its entries follow, then two empty fields
+_SUBVOLUME = b"256"  #: the inode of each one of btrfs
 
 
 def _fields(file: BufferedReader) -> Iterator[bytes]:
@@ -34,12 +35,13 @@ def _records(notes: str) -> Iterator[list[bytes]]:
 
 
 def sift(notes: str, unread: Collection[bytes]) -> None:
-    """Take out `unread`, and what was seen under two names. Raises OSError."""
+    """Take out `unread`, and what was seen under two names; all of a tree with subvolumes inside, where an older one may
+    take the place of another with the same inodes. Raises OSError."""
     seen = Counter(record[_INODE] for record in _records(notes) if len(record) > _HEAD)
     with open(f"{notes}.new", "wb") as new:
         for record in _records(notes):
             if len(record) > _HEAD:
-                if record[_NAME] in unread or seen[record[_INODE]] > 1:
+                if record[_NAME] in unread or seen[record[_INODE]] > 1 or seen[_SUBVOLUME] > 1:
                     continue
                 record[_DEVICE] = b"0"  # by that and its inode tar would know it under another name, and send nothing
             new.write(b"\0".join(record) + b"\0")

@@ -6,14 +6,16 @@ wait for the disk. Must never be called by the event loop.
 
 from __future__ import annotations
 
+import array
 import asyncio
 import ctypes
 import errno
 import os
 import struct
 import uuid
-from collections.abc import Callable
+from collections.abc import Callable, Iterator, Sequence
 from concurrent.futures import ThreadPoolExecutor
+from contextlib import contextmanager
 from functools import cache, partial
 from pathlib import Path
 from typing import Final, ParamSpec, TypeVar
@@ -47,8 +49,11 @@ _FOUND: Final = struct.Struct("=QQQII")
 _QUOTA_TREE, _STATUS, _COUNTED, _LIMITED = 8, 240, 242, 244
 _RESCANS, _INCONSISTENT = 2, 4  #: in the status
 _ROOT_TREE, _ROOT = 1, 132  #: where it writes down its subvolumes
-_INNER, _ENTRY = 156, 84  #: a subvolume in another one; a name in a directory
-_INNER_NAME: Final = 18  #: where that begins
+_INNER, _OUTER, _INODE = 156, 144, 1  #: a subvolume in another one, and the way back; a file
+_INNER_NAME: Final = 18  #: where the name of the first begins
+_ROOT_ITEM: Final = struct.Struct("<208xQ31x16s16s16sQQ")
+_HANDLE: Final = struct.Struct("=IiQQI")
+_HANDLE_KIND: Final = 0x4D  #: a file and its subvolume
 _TOP: Final = 256  #: the directory that a subvolume is
 _DROPPED_TO: Final = 220  #: there: how far the removal of one has come
 _LEVELS: Final = 8  #: no tree has so many
@@ -67,6 +72,9 @@ SET_FLAGS: Final = _number(_WRITES, 26, 8)
 _SEND: Final = _number(_WRITES, 38, _SEND_ARGUMENTS.size)
 _ABOUT: Final = _number(_READS, 60, _INFO_BYTES)
 _SEARCH: Final = _number(_WRITES | _READS, 17, _SEARCH_ARGUMENTS.size)
+_RECEIVED_BYTES: Final = struct.calcsize("@16sQQ QI0Q QI0Q 17Q")
+_SET_RECEIVED: Final = _number(_WRITES | _READS, 37, _RECEIVED_BYTES)
+_WAY: Final = _number(_WRITES | _READS, 18, 4096)
 _LIMIT: Final = _number(_READS, 43, _LIMIT_ARGUMENTS.size)
 _RESCAN: Final = _number(_WRITES, 44, 64)
 _SYNC: Final = _number(_NEITHER, 8, 0)
@@ -125,42 +133,111 @@ def about(path: Path) -> Subvolume:
     )
 
 
-def snapshot(source: Path, target: Path, *, writable: bool = False) -> None:
-    """Keep a subvolume as it is now, read-only unless it is to be `writable`. It is on the disk when this returns. Raises OSError."""
-    subvolume = os.open(source, os.O_RDONLY | os.O_DIRECTORY | os.O_NOFOLLOW)
-    try:
-        parent = os.open(target.parent, os.O_RDONLY | os.O_DIRECTORY)
-        try:
-            data = _SNAPSHOT_ARGUMENTS.pack(subvolume, 0, 0 if writable else _READ_ONLY, b"", os.fsencode(target.name))
-            _call(parent, _SNAPSHOT, data, _SNAPSHOT_ARGUMENTS.size, target)
-        finally:
-            os.close(parent)
-    finally:
-        os.close(subvolume)
-
-
-def require_whole(path: Path) -> None:
-    """Raise OSError if a snapshot of a subvolume would lack files: it has none of the subvolumes inside. Empty ones, as systemd makes them,
-    are no loss. No directory is read: an instance could hold it."""
-    number, inner = about(path).id, 0
+@contextmanager
+def opened(path: Path) -> Iterator[int]:
+    """Give a descriptor of a directory of ours. Raises OSError."""
     descriptor = os.open(path, os.O_RDONLY | os.O_DIRECTORY | os.O_NOFOLLOW)
     try:
-        while found := _first(descriptor, (_ROOT_TREE, number, number, inner + 1, _NO_LIMIT), _INNER, path):
-            inner, item = found
-            if _first(descriptor, (inner, _TOP, _TOP, 0, _NO_LIMIT), _ENTRY, path):
-                name = item[_INNER_NAME:].decode(errors="replace")
-                raise OSError(
-                    f"the volume has subvolumes of its own, such as {name!r}, whose files would be left out: "
-                    'keep them in plain directories (Docker: "storage-driver": "overlay2")'
-                )
+        yield descriptor
     finally:
         os.close(descriptor)
 
 
-def clone(source: Path, target: Path, *, writable: bool) -> None:
-    """Make a snapshot that has every file of a subvolume, or none. Raises OSError."""
-    require_whole(source)
-    snapshot(source, target, writable=writable)
+def snapshot(source: Path, target: Path, *, writable: bool = False) -> None:
+    """Keep a subvolume as it is now, read-only unless it is to be `writable`, without those inside it. It is on the disk when this returns.
+    Raises OSError."""
+    with opened(source) as subvolume:
+        parent = os.open(target.parent, os.O_RDONLY | os.O_DIRECTORY)
+        try:
+            snapshot_at(subvolume, parent, target, writable=writable)
+        finally:
+            os.close(parent)
+
+
+def snapshot_at(subvolume: int, parent: int, target: Path, *, writable: bool = False) -> None:
+    """Do the same by descriptors; of `target` only the name counts. Raises OSError."""
+    data = _SNAPSHOT_ARGUMENTS.pack(subvolume, 0, 0 if writable else _READ_ONLY, b"", os.fsencode(target.name))
+    _call(parent, _SNAPSHOT, data, _SNAPSHOT_ARGUMENTS.size, target)
+
+
+def set_read_only(subvolume: int, what: Path, *, read_only: bool = True) -> None:
+    """Let nobody write to a subvolume, or again. Raises OSError."""
+    _call(subvolume, SET_FLAGS, struct.pack("=Q", _READ_ONLY if read_only else 0), 8, what)
+
+
+def seal(path: Path) -> None:
+    """Make a subvolume read-only, as if it had been received from itself: `btrfs receive` takes shared data from no others, and it may come
+    back here. Raises OSError."""
+    known = about(path)
+    with opened(path) as subvolume:
+        data = struct.pack("=16sQ", bytes.fromhex(known.uuid), known.changed)
+        _call(subvolume, _SET_RECEIVED, data, _RECEIVED_BYTES, path)
+        set_read_only(subvolume, path)
+
+
+class Inner(Struct, frozen=True):
+    """A subvolume in the one with the id `outer`: it has this `name` in the `directory` with that number there."""
+
+    id: int
+    outer: int
+    directory: int
+    name: bytes
+
+
+def inside(path: Path, most: int) -> list[Inner]:
+    """Return the subvolumes in one, however deep, each after the one that it is in; `most` of them at most. No directory is read: an instance
+    could hold it. Raises OSError."""
+    found, outers = list[Inner](), [about(path).id]
+    with opened(path) as descriptor:
+        for outer in outers:
+            inner = 0
+            while len(found) < most and (
+                one := _first(descriptor, (_ROOT_TREE, outer, outer, inner + 1, _NO_LIMIT), _INNER, path)
+            ):
+                inner, item = one
+                found.append(Inner(inner, outer, struct.unpack_from("<Q", item)[0], item[_INNER_NAME:]))
+                outers.append(inner)
+    return found
+
+
+def written(root: Path, number: int) -> Subvolume | None:
+    """Return what the last commit has written of a subvolume, but for `made_s`; None if it is gone. Raises OSError."""
+    with opened(root) as descriptor:
+        where = (_ROOT_TREE, number, number, 0, _NO_LIMIT)
+        item = _item(descriptor, where, _OUTER, root) and _item(descriptor, where, _ROOT, root)
+    if not item:
+        return None
+    flags, *uuids, changed, made = _ROOT_ITEM.unpack_from(item)
+    own, parent, received = (value.hex() if any(value) else "" for value in uuids)
+    return Subvolume(number, bool(flags & _IS_READ_ONLY), own, parent, received, changed, made, 0.0)
+
+
+def family(root: Path, number: int) -> int:
+    """Return the transaction in which the top directory of a subvolume was made, which its snapshots inherit. Raises OSError."""
+    with opened(root) as descriptor:
+        item = _item(descriptor, (number, _TOP, _TOP, 0, 0), _INODE, root)
+    if not item:
+        raise OSError(errno.ESTALE, "a subvolume is gone", str(root))
+    return int(struct.unpack_from("<Q", item)[0])
+
+
+def open_by_id(root: Path, number: int) -> int:
+    """Return a descriptor of a subvolume, whatever its path is by now. May wait for whoever holds a directory above it. Raises OSError."""
+    handle = _HANDLE.pack(_HANDLE.size - 8, _HANDLE_KIND, _TOP, number, family(root, number) & 0xFFFFFFFF)
+    with opened(root) as descriptor:
+        found = int(_libc.open_by_handle_at(descriptor, handle, os.O_RDONLY | os.O_DIRECTORY | os.O_CLOEXEC))
+    if found < 0:
+        error = ctypes.get_errno()
+        raise OSError(error, os.strerror(error), f"subvolume {number}")
+    return found
+
+
+def way_to(subvolume: Path, directory: int) -> bytes:
+    """Return the path of the directory with this number in a subvolume, with "/" at its end; b"" for the top. Raises OSError."""
+    if directory == _TOP:
+        return b""
+    with opened(subvolume) as descriptor:
+        return _call(descriptor, _WAY, struct.pack("=QQ", 0, directory), 4096, subvolume)[16:].partition(b"\0")[0]
 
 
 def destroy(path: Path) -> None:
@@ -180,18 +257,20 @@ def _sends_compressed() -> bool:
     return known.exists() and int(known.read_text()) >= 2
 
 
-def send(path: Path, before: int, output: int) -> None:
-    """Write a read-only subvolume to the descriptor `output`: its difference to the subvolume with the id `before`, 0: all of it.
+def send(path: Path, before: int, output: int, shared: Sequence[int] = ()) -> None:
+    """Write a read-only subvolume to the descriptor `output`: its difference to the subvolume with the id `before`, 0: all of it. Data
+    that it has in common with the subvolumes `shared` is only named.
 
     Returns when all is written. Raises OSError, BrokenPipeError when nobody reads any more.
     """
     flags, version = (_SEND_AS_IT_IS, 2) if _sends_compressed() else (0, 0)
+    numbers = array.array("Q", shared)
     subvolume = os.open(path, os.O_RDONLY | os.O_DIRECTORY | os.O_NOFOLLOW)
     try:
         _call(
             subvolume,
             _SEND,
-            _SEND_ARGUMENTS.pack(output, 0, 0, before, flags, version, b""),
+            _SEND_ARGUMENTS.pack(output, len(numbers), numbers.buffer_info()[0], before, flags, version, b""),
             _SEND_ARGUMENTS.size,
             path,
         )

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import asyncio
 import logging
+import os
 import re
 import subprocess
 from collections.abc import AsyncGenerator, AsyncIterator
@@ -16,6 +17,7 @@ from typing import Final
 
 from msgspec import Struct
 
+from incus_actors import lazy
 from incus_actors.drivers import commands
 from incus_actors.drivers.base import DriverError
 from incus_actors.drivers.child import run_helper
@@ -26,9 +28,14 @@ from incus_actors.drivers.storage.pool_threads import on_pool
 from incus_actors.drivers.storage.trees import remove_tree
 from incus_actors.tasks import spawn
 
+with lazy.imports():
+    from incus_actors.drivers.helpers.storage import subvolumes_helper
+
 _log = logging.getLogger(__name__)
 
 _SUBVOLUME_INODE = 256
+NESTED: Final = "nested"  #: the directory of a pool that btrfs/nested.py owns
+NO_NESTED: Final = "The volume has subvolumes inside, for which no quota holds: a restricted project takes none"
 WALK_S: Final = 600.0
 BEHIND_BYTES: Final = 32 << 20
 _UUID = re.compile(r"[0-9a-f]{8}(-[0-9a-f]{4}){3}-[0-9a-f]{12}")
@@ -87,6 +94,14 @@ def file_system_of(path: Path) -> str:
 def is_subvolume(path: Path) -> bool:
     """Return whether a directory on btrfs is the root of a subvolume."""
     return path.stat().st_ino == _SUBVOLUME_INODE
+
+
+def take_mark(tree: Path) -> bool:
+    """Return whether directories in a tree are marked as subvolumes; the next time it says no. Raises OSError."""
+    if subvolumes_helper.MARK not in os.listxattr(tree, follow_symlinks=False):
+        return False
+    os.removexattr(tree, subvolumes_helper.MARK, follow_symlinks=False)
+    return True
 
 
 async def identify(device: str) -> Signature:

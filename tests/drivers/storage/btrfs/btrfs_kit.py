@@ -12,7 +12,7 @@ from incus_actors.drivers.storage.specs import PoolSpec, VolumeSpec
 
 
 def run(*argv: object) -> str:
-    return subprocess.run([str(a) for a in argv], check=True, capture_output=True, text=True).stdout
+    return subprocess.run([str(a) for a in argv], check=True, capture_output=True, errors="replace").stdout
 
 
 def loops_of(directory: Path) -> list[str]:

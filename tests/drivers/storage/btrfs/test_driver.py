@@ -18,7 +18,6 @@ from incus_actors.drivers.storage.btrfs import calls as kernel
 from incus_actors.drivers.storage.btrfs import freeing, tools
 from incus_actors.drivers.storage.btrfs.driver import BTRFS
 from incus_actors.drivers.storage.dir import DirStorage
-from incus_actors.drivers.storage.generations import Subject
 from incus_actors.drivers.storage.specs import PoolSpec, VolumeSpec
 from incus_actors.errors import MemberError
 from incus_actors.tasks import spawn
@@ -270,28 +269,6 @@ async def test_a_full_pool_says_so_and_loses_nothing(driver):
     (path / "ballast").unlink()
     await driver.delete_volume(volume)
     await driver.delete_pool(pool)
-
-
-async def test_files_in_subvolumes_inside_are_never_left_out_silently(driver, pool):
-    """Docker makes such subvolumes; a move came without their files, and then removed them."""
-    volume = VolumeSpec(pool, "c1")
-    path = await driver.create_volume(volume)
-    for name in ("machines", "layer"):
-        run("btrfs", "subvolume", "create", path / "rootfs" / name)
-    await driver.create_snapshot(volume, "empty")
-    (path / "rootfs/layer/file").touch()
-    for work in (
-        lambda: driver.create_snapshot(volume, "s"),
-        lambda: driver.copy_volume(volume, VolumeSpec(pool, "c2")),
-        lambda: anext(driver.send(volume, "", BTRFS)),
-    ):
-        with pytest.raises(DriverError, match="subvolumes of its own, such as 'layer'"):
-            await work()
-    last = await driver.generations.capture(pool, [Subject(volume, "", "c1@1", always=True, leaves=True)])
-    assert "such as 'layer'" in last.failed["c1@1"]
-    await driver.delete_snapshot(volume, "empty")
-    await driver.delete_volume(volume)
-    assert subvolumes(driver, pool) == []
 
 
 async def test_subvolumes_inside_an_instance_go_with_it(driver, pool):

@@ -34,14 +34,21 @@ def _records(notes: str) -> Iterator[list[bytes]]:
             yield [*head, *iter(fields.__next__, b""), b"", next(fields)]
 
 
+def _is_below(name: bytes, tops: Collection[bytes]) -> bool:
+    while tops and name and name not in tops:
+        name = name.rpartition(b"/")[0]
+    return name in tops
+
+
 def sift(notes: str, unread: Collection[bytes]) -> None:
-    """Take out `unread`, and what was seen under two names; all of a tree with subvolumes inside, where an older one may
-    take the place of another with the same inodes. Raises OSError."""
-    seen = Counter(record[_INODE] for record in _records(notes) if len(record) > _HEAD)
+    """Take out `unread`, what was seen under two names, and subvolumes inside the tree: an older one with the same inodes may take the place of
+    such. Raises OSError."""
+    inner = {one[_NAME] for one in _records(notes) if len(one) > _HEAD and one[_INODE] == _SUBVOLUME} - {b"."}
+    seen = Counter(one[_INODE] for one in _records(notes) if len(one) > _HEAD and not _is_below(one[_NAME], inner))
     with open(f"{notes}.new", "wb") as new:
         for record in _records(notes):
             if len(record) > _HEAD:
-                if record[_NAME] in unread or seen[record[_INODE]] > 1 or seen[_SUBVOLUME] > 1:
+                if record[_NAME] in unread or seen[record[_INODE]] > 1 or _is_below(record[_NAME], inner):
                     continue
                 record[_DEVICE] = b"0"  # by that and its inode tar would know it under another name, and send nothing
             new.write(b"\0".join(record) + b"\0")

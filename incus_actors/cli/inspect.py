@@ -15,8 +15,8 @@ from rich.console import Console
 from rich.table import Table
 from rich.tree import Tree
 
+from incus_actors.cli.api_client import ApiFailureError, UnreachableError, unix_client
 from incus_actors.settings import incus_directory
-from incus_actors.testing.lab.client import RequestFailedError, UnixClient
 from incus_actors.transport.address import control_address
 
 
@@ -24,12 +24,12 @@ def fetch(path: str, method: str = "GET", body: object = None, *, timeout_s: flo
     """Return the metadata of an answer, or end with what to do."""
     socket = incus_directory() / "unix.socket"
     try:
-        return UnixClient(socket).request(method, path, body, timeout_s=timeout_s)
-    except OSError as problem:
+        return unix_client(socket).request(method, path, body, timeout_s=timeout_s).metadata
+    except UnreachableError as problem:
         raise click.ClickException(
             f"no daemon answers at {socket} ({problem}); set INCUS_DIR to its directory, or start incus-actorsd"
         ) from None
-    except RequestFailedError as problem:
+    except ApiFailureError as problem:
         raise click.ClickException(str(problem)) from None
 
 

@@ -272,7 +272,7 @@ class Journal:
             else:
                 portion = None
             if portion is None:
-                async with self._place(viewer):
+                async with self._turn_to_tell(viewer):
                     position, objects = await self._present(wanted, viewer)
                     yield News("reset", position).line
                     for change in objects:
@@ -339,7 +339,7 @@ class Journal:
             position = found[1]
         return position
 
-    def _place(self, viewer: Viewer) -> AbstractAsyncContextManager[object]:
+    def _turn_to_tell(self, viewer: Viewer) -> AbstractAsyncContextManager[object]:
         """Return what is to be held while a viewer is told everything there is."""
         if viewer.sees_everything:
             return nullcontext()

@@ -23,7 +23,7 @@ from incus_actors.tasks import let_others
 
 T = TypeVar("T")
 Handler: TypeAlias = Callable[[web.Request], Awaitable[web.StreamResponse]]
-Access: TypeAlias = Literal["untrusted", "shared", "metrics", "trusted", "admin", "member"]
+Access: TypeAlias = Literal["untrusted", "shared", "metrics", "trusted", "admin", "member", "root"]
 Consistency: TypeAlias = Literal["linearizable", "fallback", "local"]
 #: Tells which member must answer a request, None: this one. Raises what the handler would.
 Where: TypeAlias = Callable[[web.Request], Awaitable[int | None]]
@@ -46,7 +46,7 @@ class RouteSpec(msgspec.Struct, frozen=True):
     access: "untrusted" anybody (the handler looks at `caller(request)`); "metrics" also metrics certificates;
         "shared" as "trusted", but strangers come in as well: the handler shows them what is public;
         "trusted" every trusted caller, where one that is limited to projects may only GET unless `project_scoped`;
-        "admin" trusted and not limited to projects; "member" only members and the unix socket.
+        "admin" trusted and not limited to projects; "member" only members and the unix socket; "root" only the latter.
     project_scoped: a caller limited to projects must name one of its own (?project=); use it for instances, images,
         profiles, ...
     collection: a GET that lists what is in the request's project ("of project"): for a project that is closed to the
@@ -58,7 +58,7 @@ class RouteSpec(msgspec.Struct, frozen=True):
         found"); "instance" the member that has the instance `{name}` of the request's project gets the request; a
         function of the route's module says for everything else which member that is.
     own: without ?target= the request is about the member that is asked, so no other stands in while that one is cut off
-        from the leader (gateway/detour.py); nor does one for access "member".
+        from the leader (gateway/detour.py); nor does one for access "member" or "root".
     during_shutdown: answer also while the daemon stops (operations, events, internal).
     grows: what a request adds stays in the database, so none is taken while the project has its share there
         (services/projects/database_room.py).

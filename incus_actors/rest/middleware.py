@@ -98,7 +98,9 @@ def authorize(request: web.Request, spec: RouteSpec, requestor: Caller) -> None:
         return
     if requestor.metrics_only:
         raise ForbiddenError
-    if spec.access == "member":
+    if spec.access == "root" and (requestor.protocol != "unix" or requestor.forwarded):
+        raise ForbiddenError
+    if spec.access in ("member", "root"):
         if requestor.protocol not in ("unix", "member"):
             raise ForbiddenError
         return
@@ -219,7 +221,7 @@ class Freshness(Struct):
 
 def _may_detour(request: web.Request, spec: RouteSpec) -> bool:
     requestor = caller_of(request)
-    own = spec.access == "member" or (spec.own and not request.query.get("target"))
+    own = spec.access in ("member", "root") or (spec.own and not request.query.get("target"))
     return not (own or requestor.detoured or requestor.forwarded)
 
 

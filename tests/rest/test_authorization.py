@@ -55,6 +55,7 @@ CALLERS = {
     "shared-project": "11-?11",
     "unlimited": "----11",
     "members": "-----1",
+    "root": "------",
 }
 #: ... and for a client that is limited to the project "mine", which is not the default one:
 QUERIES = {

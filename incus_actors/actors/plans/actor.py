@@ -243,22 +243,22 @@ class PlansActor(Actor):
             step = run.kind.steps[run.at.step]
             try:
                 change = await self._do(run, step.undo if run.at.undoing else step.do)
-                following = route.done(run.at)
+                next_position = route.done(run.at)
                 if route.decides(run.at):
                     if run.cancelled:
                         raise MemberError("The operation was cancelled")
                     run.stays()
-                if await self._write(run, following, change):
+                if await self._write(run, next_position, change):
                     break
             except ApiError as error:
-                following = self._after_failure(run, error)
-                if following == run.at:
+                next_position = self._after_failure(run, error)
+                if next_position == run.at:
                     await self._stuck(run, error)
                     raise run.failure or error from error
                 run.failure = error
-                await self._turn_round(run, following, error)
-            if following is not None:
-                run.at = following
+                await self._turn_round(run, next_position, error)
+            if next_position is not None:
+                run.at = next_position
         if run.failure is not None:
             raise run.failure
 
@@ -268,10 +268,10 @@ class PlansActor(Actor):
             return run.kind.route.interrupted(run.at)
         return run.kind.route.failed(run.at)
 
-    async def _turn_round(self, run: _Run, following: Position, error: ApiError) -> None:
+    async def _turn_round(self, run: _Run, next_position: Position, error: ApiError) -> None:
         """Nothing is undone before the row says so. Raises `error` if that can't be written now."""
         try:
-            await self._write(run, following, None, str(error) if run.written.operation else "")
+            await self._write(run, next_position, None, str(error) if run.written.operation else "")
         except ApiError as problem:
             _log.warning("plan %d (%s) is not undone yet: %s", run.written.id, run.kind.name, problem)
             raise error from problem
@@ -298,7 +298,7 @@ class PlansActor(Actor):
             run.scope = None
 
     async def _write(
-        self, run: _Run, following: Position | None, change: Transaction | None, failure: str = ""
+        self, run: _Run, next_position: Position | None, change: Transaction | None, failure: str = ""
     ) -> bool:
         """Write down what must be; return whether our part has ended. `failure`: what turned it round, for the operation that
         waits for it. Raises ApiError, _LostError."""
@@ -306,8 +306,8 @@ class PlansActor(Actor):
         if not plan.id:
             if change is not None:
                 await self._commit(change)
-            return following is None
-        if following is None:
+            return next_position is None
+        if next_position is None:
             run.ending = not run.at.undoing
             about = [plan.id]
             over = warnings.resolve_warnings(UNFINISHED_WORK, plan.node_id, self._host.now(), about=about)
@@ -315,16 +315,16 @@ class PlansActor(Actor):
             change = joined(change or NOTHING, over if plan.error else NOTHING)
             await self._commit(transactions.end(plan, change, term=self._term, outcome=outcome))
             return True
-        handed_over = work.turn != plan.node_id and not run.at.undoing and not following.undoing
+        handed_over = work.turn != plan.node_id and not run.at.undoing and not next_position.undoing
         at = Position(run.kind.step_number(plan.step) or 0, plan.undoing)
-        if change is not None or handed_over or run.kind.route.must_write(at, following):
+        if change is not None or handed_over or run.kind.route.must_write(at, next_position):
             to = replace(
                 plan,
                 claim="" if handed_over else plan.claim,
                 node_id=work.turn if handed_over else plan.node_id,
                 error=failure or plan.error,
-                step=run.kind.steps[following.step].name,
-                undoing=following.undoing,
+                step=run.kind.steps[next_position.step].name,
+                undoing=next_position.undoing,
                 details=dict(work.details),
             )
             run.ending |= handed_over

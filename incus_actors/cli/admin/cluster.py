@@ -279,7 +279,7 @@ def remove_raft_node(context: click.Context, address: str | None, quiet: bool) -
     """Remove a raft node from the raft configuration."""
     from urllib.parse import quote
 
-    from incus_actors.testing.lab.client import RequestFailedError, UnixClient
+    from incus_actors.cli.api_client import ApiFailureError, UnreachableError, unix_client
 
     if not address:
         click.echo(context.get_help())
@@ -288,12 +288,10 @@ def remove_raft_node(context: click.Context, address: str | None, quiet: bool) -
         _confirm(REMOVE_WARNING, "Remove raft node")
     socket_path = incus_directory() / "unix.socket"
     try:
-        UnixClient(socket_path).request("DELETE", f"/internal/cluster/raft-node/{quote(address, safe='')}")
-    except OSError as problem:
-        raise click.ClickException(
-            f"Failed to connect to daemon: {socket_path}: {problem.strerror or problem}"
-        ) from None
-    except RequestFailedError as problem:
+        unix_client(socket_path).delete(f"/internal/cluster/raft-node/{quote(address, safe='')}")
+    except UnreachableError as problem:
+        raise click.ClickException(f"Failed to connect to daemon: {problem}") from None
+    except ApiFailureError as problem:
         raise click.ClickException(str(problem)) from None
 
 

@@ -88,14 +88,14 @@ def settle(domain: Element, layout: Layout) -> None:
         target = disk.find("target")
         if target is not None and _NAME.fullmatch(name):
             target.set("dev", name)
-            _place(disk, port)
+            _plug_into(disk, port)
     for socket in devices.iterfind("vsock"):
-        _place(socket, layout.ports)  # always the last one
+        _plug_into(socket, layout.ports)  # always the last one
     for nic in devices.iterfind("interface"):
-        _place(nic, layout.nics.get(_attribute(nic, "mac", "address"), 0))
+        _plug_into(nic, layout.nics.get(_attribute(nic, "mac", "address"), 0))
 
 
-def _place(device: Element, port: int) -> None:
+def _plug_into(device: Element, port: int) -> None:
     """Put a device that has a port to itself there; 0: it has none."""
     if not port:
         return

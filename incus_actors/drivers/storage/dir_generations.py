@@ -61,23 +61,23 @@ class DirGenerations:
         self._stills: dict[str, tuple[Path, Still]] = {}  #: by what begins the names of an instance's generations
         self._snapshots: dict[str, Path] = {}  #: the user's, by generation
 
-    def _place(self, pool: PoolSpec) -> Path:
+    def _directory(self, pool: PoolSpec) -> Path:
         return self._storage.pool_path(pool) / DIRECTORY
 
     async def there(self, pool: PoolSpec) -> list[str]:
         """See Generations."""
-        return await on_pool(lambda: sorted(entry.name for entry in _entries(self._place(pool))))
+        return await on_pool(lambda: sorted(entry.name for entry in _entries(self._directory(pool))))
 
     async def made_s(self, pool: PoolSpec, name: str) -> float | None:
         """See Generations."""
         try:
-            return (await on_pool((self._place(pool) / name / MADE).stat)).st_mtime
+            return (await on_pool((self._directory(pool) / name / MADE).stat)).st_mtime
         except OSError:
             return None
 
     async def tidy(self, pool: PoolSpec) -> list[str]:
         """At the start of the daemon: remove what did not come whole, and lists of volumes that are gone; return their names."""
-        place = self._place(pool)
+        place = self._directory(pool)
         if not await on_pool(place.is_dir):
             return []
         there = set(await self.there(pool))
@@ -90,7 +90,7 @@ class DirGenerations:
 
     async def capture(self, pool: PoolSpec, subjects: Sequence[Subject]) -> Captured:
         """See Generations. To look whether something has changed would take as long as to send it: that is found out on the way."""
-        place, made, failed, gone = self._place(pool), set[str](), dict[str, str](), set[str]()
+        place, made, failed, gone = self._directory(pool), set[str](), dict[str, str](), set[str]()
         await on_pool(place.mkdir, mode=0o700, exist_ok=True)
         for subject in subjects:
             key, volume = subject.new.partition("@")[0], self._storage.volume_path(subject.volume)
@@ -121,7 +121,7 @@ class DirGenerations:
                 yield piece
 
     async def _difference(self, pool: PoolSpec, name: str, before: str, seen: str) -> AsyncGenerator[bytes, None]:
-        place, key = self._place(pool), name.partition("@")[0]
+        place, key = self._directory(pool), name.partition("@")[0]
         if name not in self._snapshots and key not in self._stills:
             raise DriverError(f"It is not known whose generation {name} is")
         notes = trees.unfinished(place, trees.SENDING)
@@ -186,7 +186,7 @@ class DirGenerations:
         self, pool: PoolSpec, parts: AsyncIterator[tuple[str, AsyncIterator[bytes]]]
     ) -> Mapping[str, str]:
         """See Generations. The one before stays as it is until the next is whole, and on the disk."""
-        place, answers = self._place(pool), dict[str, str]()
+        place, answers = self._directory(pool), dict[str, str]()
         await on_pool(place.mkdir, mode=0o700, exist_ok=True)
         async for name, chunks in parts:
             await self._forget_lost(place, name.partition("@")[0])
@@ -199,7 +199,7 @@ class DirGenerations:
         return answers
 
     async def _take(self, pool: PoolSpec, name: str, chunks: AsyncIterator[bytes]) -> None:
-        place = self._place(pool)
+        place = self._directory(pool)
         coming = trees.unfinished(place)
         await on_pool((coming / TREE).mkdir, mode=0o700, parents=True)
         await on_pool((coming / MADE).touch)
@@ -246,7 +246,7 @@ class DirGenerations:
 
     async def drop(self, pool: PoolSpec, names: Collection[str]) -> Collection[str]:
         """See Generations."""
-        place = self._place(pool)
+        place = self._directory(pool)
         for name in names:
             doomed = trees.unfinished(place, trees.DELETING)
             with contextlib.suppress(FileNotFoundError):
@@ -258,7 +258,7 @@ class DirGenerations:
 
     async def promote(self, pool: PoolSpec, name: str, volume: VolumeSpec, snapshots: Mapping[str, str]) -> None:
         """See Generations. Its files become those of the volume, and are those of no generation any more."""
-        place, path, key = self._place(pool), self._storage.volume_path(volume), name.partition("@")[0]
+        place, path, key = self._directory(pool), self._storage.volume_path(volume), name.partition("@")[0]
         if await on_pool(path.exists):
             raise DriverError(f'Volume "{volume.name}" already exists in storage pool "{pool.name}"')
         tree = place / name / TREE
@@ -323,19 +323,19 @@ class DirGenerations:
 
     def _links_to(self, volume: VolumeSpec) -> list[Path]:
         path, found = self._storage.volume_path(volume), []
-        for link in self._place(volume.pool).glob(f"*{OF}"):
+        for link in self._directory(volume.pool).glob(f"*{OF}"):
             with contextlib.suppress(FileNotFoundError):  # of another volume that goes just now
                 found += [link] if link.readlink() == path else []
         return found
 
     def _lists_of(self, volume: VolumeSpec) -> list[Path]:
         """Return the generations here that are lists of what is, or was, in a volume."""
-        place, keys = self._place(volume.pool), {link.name.removesuffix(OF) for link in self._links_to(volume)}
+        place, keys = self._directory(volume.pool), {link.name.removesuffix(OF) for link in self._links_to(volume)}
         return [e for key in keys for e in sorted(place.glob(f"{key}@*")) if not (e / TREE).exists()]
 
     async def _has_changed(self, pool: PoolSpec, tree: Path, known: Path | None, listed: Path | None = None) -> bool:
         """Return whether a tree is not as a list has it; `listed`: where to write down how it is."""
-        notes = trees.unfinished(self._place(pool), trees.SENDING)
+        notes = trees.unfinished(self._directory(pool), trees.SENDING)
         await on_pool(notes.mkdir, mode=0o700)
         try:
             if known is not None:

@@ -50,7 +50,7 @@ from incus_actors.services.images.requests import ImageRequests
 from incus_actors.services.images.rows import DUPLICATE, check_project, commit, find_record
 from incus_actors.services.images.secrets import ImageSecrets
 from incus_actors.services.instances.instances import Members
-from incus_actors.services.progress import Report, progress_text
+from incus_actors.services.progress import Report, Unwatched, progress_text
 from incus_actors.services.projects import guard as project_guard
 from incus_actors.services.storage.snapshots import normal_time
 from incus_actors.state.queries import images as queries
@@ -168,10 +168,18 @@ class ImageService:
         """Return the files if they are on this member (full fingerprint)."""
         return self._host.images.get(fingerprint) if FINGERPRINT.fullmatch(fingerprint) else None
 
-    def retrieved(self, project: str, fingerprint: str, caller: Caller) -> None:
-        """Tell everybody that somebody takes an image; strangers, who may do so without end, are nobody's concern."""
-        if caller.trusted:
+    @contextlib.asynccontextmanager
+    async def exporting(self, project: str, fingerprint: str, caller: Caller) -> AsyncIterator[ImageFiles]:
+        """Give the files to somebody who takes them, and keep them meanwhile. Raises NotFoundError if they aren't here."""
+        files = self.files(fingerprint)
+        if files is None and not caller.trusted:  # another member would not know who asks: the files come here
+            files = await self.local_files(fingerprint, Unwatched())
+        if files is None:
+            raise NotFoundError(f'Image "{fingerprint}" not found')
+        if caller.trusted:  # strangers, who may do so without end, are nobody's concern
             self._tell("image-retrieved", project, fingerprint, caller)
+        with self.hold(fingerprint):
+            yield files
 
     def hold(self, fingerprint: str) -> contextlib.AbstractContextManager[None]:
         """Keep the files from being removed while they are read."""

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import asyncio
 import random
-from collections.abc import Awaitable, Callable, Iterator
+from collections.abc import Awaitable, Callable, Iterator, Sequence
 from contextlib import contextmanager
 from pathlib import Path
 from typing import TypeVar
@@ -210,14 +210,13 @@ class InstanceCreator:
                 profiles=tuple(layers[ids[name]] for name in names),
                 group=target.removeprefix("@") if target.startswith("@") else "",
             )
-            self._check_room(database, checked)
+            self._check_room(database, checked, checked.profiles)
         return checked
 
-    def _check_room(self, database: Reader, checked: CheckedRequest) -> Transaction:
-        """Return what its transaction must have with it. Raises MemberError unless the project has room for this instance, with its
-        profiles as they are now, and allows what it is."""
-        post, found = checked.post, queries.profile_layers(database, checked.profile_ids)
-        profiles = [found[profile_id] for profile_id in checked.profile_ids if profile_id in found]
+    def _check_room(self, database: Reader, checked: CheckedRequest, profiles: Sequence[ProfileLayer]) -> Transaction:
+        """Return what its transaction must have with it. Raises MemberError unless the project has room for this instance, with these
+        profiles, and allows what it is."""
+        post = checked.post
         new = Subject(
             post.name,
             type_of(post),
@@ -338,8 +337,10 @@ class InstanceCreator:
     async def _insert(self, checked: CheckedRequest, new: NewInstance, creation: Beginning) -> int:
         async def attempt() -> Outcome:
             with self._host.database().snapshot() as database:
-                room = self._check_room(database, checked)  # others may have taken it while the image came
-                _check_same_pool(database, checked)
+                found = queries.profile_layers(database, checked.profile_ids)
+                now = [found[profile_id] for profile_id in checked.profile_ids if profile_id in found]
+                room = self._check_room(database, checked, now)  # others may have taken it while the image came
+                _check_same_pool(checked, now)
             return await self._commit(creation.in_(joined(transactions.create(new), room)))
 
         outcome = await until_unchanged(attempt, attempts=None)
@@ -424,10 +425,8 @@ class InstanceCreator:
         return pool, spec
 
 
-def _check_same_pool(database: Reader, checked: CheckedRequest) -> None:
+def _check_same_pool(checked: CheckedRequest, now: Sequence[ProfileLayer]) -> None:
     """Raise BadRequestError if its profiles give another root disk by now than the one that is about to be made."""
-    found = queries.profile_layers(database, checked.profile_ids)
-    now = [found[profile_id] for profile_id in checked.profile_ids if profile_id in found]
     own = rules.canonical_devices(checked.post.devices)
     before, after = (rules.root_pools(rules.expand_devices(layers, own)) for layers in (checked.profiles, now))
     if len(now) == len(checked.profiles) and before != after:  # that one is gone says its transaction

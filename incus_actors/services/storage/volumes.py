@@ -74,11 +74,11 @@ class VolumeService:
         type_: str | None = None,
         member_id: int | None = None,
         *,
-        limited: bool = False,
+        caller: Caller | None = None,
         turn: Callable[[], Awaitable[None]] = let_others,
     ) -> list[Volume]:
-        """Return the volumes of a pool with their snapshots: of a project (None: of all), of a type, of a member; no unpacked images for
-        somebody who is `limited` to projects. `turn` is awaited between the portions of a long list."""
+        """Return the volumes of a pool with their snapshots: of a project (None: of all), of a type, of a member; a `caller` who is limited
+        to projects sees only theirs, and no unpacked images. `turn` is awaited between the portions of a long list."""
         tools = self._tools
         row = tools.pool(pool)
         if type_ is not None:
@@ -94,8 +94,8 @@ class VolumeService:
                 found = [volume for volume in found if volume.type != "image"] + others
             if owners:
                 found = [one for one in found if one.type == "image" or one.project_id == owners[one.type]]
-            if limited:
-                found = [volume for volume in found if volume.type != "image"]
+            if caller is not None and caller.limited:
+                found = [one for one in found if one.type != "image" and (owners or caller.may_use(one.project))]
             uses = queries.uses(database, pool=pool)
             volumes, shown = {volume.id: volume for volume in found}, list[Volume]()
             for ids in queries.portions(database, row.id, volumes):

@@ -160,10 +160,9 @@ def test_removing_a_raft_node_needs_the_daemon(directory: Path) -> None:
     code, said = run("cluster", "remove-raft-node", "10.0.0.1:8443", text="no\n")
     assert said.endswith("Error: Remove raft node operation aborted\n")
     code, said = run("cluster", "remove-raft-node", "-q", "10.0.0.1:8443")
-    assert (code, said) == (
-        1,
-        f"Error: Failed to connect to daemon: {directory / 'unix.socket'}: No such file or directory\n",
-    )
+    assert code == 1
+    assert said.startswith("Error: Failed to connect to daemon: ")
+    assert said.endswith(f"{directory / 'unix.socket'}: connect: no such file or directory\n")
     code, said = run("cluster", "remove-raft-node")
     assert code == 1
     assert said.startswith("Usage: ")

@@ -177,7 +177,7 @@ async def test_a_server_without_token_and_trust_is_refused(pair):
     await assert_clean(first, second)
 
 
-# -- G20: interrupted at every step -----------------------------------------------------------------------------
+# -- interrupted at every step ----------------------------------------------------------------------------------
 
 HOOKS = ("open_lanes", "restart_consensus", "restarted_consensus", "own_pools_ready")
 

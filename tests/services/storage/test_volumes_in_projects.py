@@ -12,6 +12,7 @@ from incus_actors.errors import (
     MemberError,
     NotFoundError,
 )
+from incus_actors.model.caller import Caller
 from incus_actors.model.volumes import BackupsPost, SnapshotsPost, VolumePut, VolumesPost
 from incus_actors.services.storage.volume_tools import VolumeAddress
 
@@ -107,7 +108,10 @@ async def test_who_is_limited_to_projects_has_nothing_to_do_with_unpacked_images
     assert [volume.name for volume in listed(life, "local", "default")] == ["2c26"]
     assert life.get(image).type == "image"
     for type_ in (None, "image"):
-        assert listed(life, "local", "default", type_, limited=True) == []
+        assert (
+            listed(life, "local", "default", type_, caller=Caller("tls", "t", "", projects=frozenset({"default"})))
+            == []
+        )
     theirs = VolumeAddress("local", "default", "image", "2c26", limited=True)
     for doing in (life.update(theirs, VolumePut(config={"user.a": "b"})), life.delete(theirs), life.state(theirs)):
         with pytest.raises(NotFoundError):

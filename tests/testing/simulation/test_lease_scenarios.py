@@ -185,7 +185,7 @@ def test_7_and_8_a_link_is_half_cut(scene: Scene, way: str) -> None:
 
 
 def test_9_copies_do_not_get_through(scene: Scene) -> None:
-    """H-UNBOUND: it gives up its protection, and then not even a cut freezes it."""
+    """It gives up its protection, and then not even a cut freezes it."""
     unbound(scene)
     scene.cut(scene.pairs(scene.owner), 10)
     scene.world.stalled.clear()

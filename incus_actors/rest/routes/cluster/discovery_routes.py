@@ -9,8 +9,7 @@ import msgspec
 from aiohttp import web
 
 from incus_actors import lazy
-from incus_actors.errors import ForbiddenError
-from incus_actors.rest.context import Gateway, caller, gateway
+from incus_actors.rest.context import gateway
 from incus_actors.rest.http import RouteSpec, read_json, sync
 
 with lazy.imports():
@@ -27,27 +26,20 @@ class DiscoveryPost(msgspec.Struct, kw_only=True):
 def routes() -> list[RouteSpec]:
     """Return the routes of this module."""
     return [
-        RouteSpec("GET", "/internal/discovery", get_discovery, access="member", consistency="local"),
-        RouteSpec("POST", "/internal/discovery", post_discovery, access="member", consistency="local"),
-        RouteSpec("DELETE", "/internal/discovery", delete_discovery, access="member", consistency="local"),
+        RouteSpec("GET", "/internal/discovery", get_discovery, access="root", consistency="local"),
+        RouteSpec("POST", "/internal/discovery", post_discovery, access="root", consistency="local"),
+        RouteSpec("DELETE", "/internal/discovery", delete_discovery, access="root", consistency="local"),
     ]
-
-
-def _here(request: web.Request) -> Gateway:
-    requestor = caller(request)
-    if requestor.protocol != "unix" or requestor.forwarded:
-        raise ForbiddenError
-    return gateway(request)
 
 
 async def get_discovery(request: web.Request) -> web.StreamResponse:
     """GET: whether we wait, and the sessions with their codes."""
-    return sync(agent(_here(request)).status())
+    return sync(agent(gateway(request)).status())
 
 
 async def post_discovery(request: web.Request) -> web.StreamResponse:
     """POST: wait to be found."""
-    here = _here(request)
+    here = gateway(request)
     body = await read_json(request, DiscoveryPost)
     await agent(here).start(tuple(body.interfaces), ipv4_only=body.ipv4_only)
     return sync(agent(here).status())
@@ -55,5 +47,5 @@ async def post_discovery(request: web.Request) -> web.StreamResponse:
 
 async def delete_discovery(request: web.Request) -> web.StreamResponse:
     """DELETE: wait no more."""
-    await agent(_here(request)).stop()
+    await agent(gateway(request)).stop()
     return sync()

@@ -48,7 +48,6 @@ from incus_actors.rest.http import (
 from incus_actors.rest.jobs import begin, start
 from incus_actors.rest.listing import listed, visible
 from incus_actors.rest.routes.images.image_push_routes import SECRET, token_of
-from incus_actors.services.progress import Unwatched
 from incus_actors.tasks import spawn
 
 with lazy.imports():
@@ -281,14 +280,8 @@ async def refresh_image(request: web.Request) -> web.StreamResponse:
 
 async def export_image(request: web.Request) -> web.StreamResponse:
     """The files, from this member or through it from one that has them."""
-    service, image = _service(request), _shown(request)
-    files = service.files(image.fingerprint)
-    if files is None and not caller(request).trusted:  # another member would not know who asks: the files come here
-        files = await service.local_files(image.fingerprint, Unwatched())
-    if files is None:
-        raise NotFoundError(f'Image "{image.fingerprint}" not found')
-    service.retrieved(project_of(request), image.fingerprint, caller(request))
-    with service.hold(image.fingerprint):
+    image = _shown(request)
+    async with _service(request).exporting(project_of(request), image.fingerprint, caller(request)) as files:
         if files.rootfs_file is None:
             extension = "squashfs" if files.rootfs_format == "squashfs" else _EXTENSIONS.get(files.compression, "tar")
             name = f"{image.fingerprint}.{extension}"

@@ -10,7 +10,7 @@ from typing import Any
 import msgspec
 from aiohttp import web
 
-from incus_actors.errors import ForbiddenError, UnavailableError
+from incus_actors.errors import UnavailableError
 from incus_actors.model.resources import PoolsPost
 from incus_actors.rest.context import caller, gateway
 from incus_actors.rest.http import RouteSpec, flag, read_json, sync
@@ -21,16 +21,16 @@ def routes() -> list[RouteSpec]:
     """Return the routes of this module."""
     return [
         RouteSpec("GET", "/internal/ready", ready, access="member", consistency="local", during_shutdown=True),
-        RouteSpec("PUT", "/internal/shutdown", shutdown, access="member", consistency="local", during_shutdown=True),
+        RouteSpec("PUT", "/internal/shutdown", shutdown, access="root", consistency="local", during_shutdown=True),
         RouteSpec("GET", "/internal/actors", actors, access="member", consistency="local", during_shutdown=True),
         RouteSpec(
             "GET", "/internal/raft", raft, access="member", consistency="local", forward="target", during_shutdown=True
         ),
         RouteSpec("GET", "/internal/plans", plans, access="member"),
         RouteSpec("POST", "/internal/raft/check", check_state, access="member"),
-        RouteSpec("POST", "/internal/recover/validate", look_for_volumes, access="member"),
-        RouteSpec("POST", "/internal/recover/import", recover_volumes, access="member"),
-        RouteSpec("DELETE", "/internal/cluster/raft-node/{address}", remove_raft_node, access="member"),
+        RouteSpec("POST", "/internal/recover/validate", look_for_volumes, access="root"),
+        RouteSpec("POST", "/internal/recover/import", recover_volumes, access="root"),
+        RouteSpec("DELETE", "/internal/cluster/raft-node/{address}", remove_raft_node, access="root"),
     ]
 
 
@@ -44,8 +44,6 @@ async def ready(request: web.Request) -> web.StreamResponse:
 async def shutdown(request: web.Request) -> web.StreamResponse:
     """PUT /internal/shutdown?force=: stop cleanly, answer when that is done, then exit."""
     here = gateway(request)
-    if caller(request).protocol != "unix" or caller(request).forwarded:
-        raise ForbiddenError
     if here.phase in ("leaving", "stopping"):
         raise UnavailableError("Shutting down")
     here.phase = "leaving"
@@ -61,8 +59,6 @@ async def shutdown(request: web.Request) -> web.StreamResponse:
 async def remove_raft_node(request: web.Request) -> web.StreamResponse:
     """DELETE /internal/cluster/raft-node/<address>: `incus admin cluster remove-raft-node`."""
     here = gateway(request)
-    if caller(request).protocol != "unix" or caller(request).forwarded:
-        raise ForbiddenError
     await here.services.cluster.removal.remove_raft_node(request.match_info["address"])
     return sync()
 
@@ -75,22 +71,15 @@ class _Pools(msgspec.Struct, kw_only=True):
 
 async def look_for_volumes(request: web.Request) -> web.StreamResponse:
     """POST /internal/recover/validate: what pools have that the database doesn't know."""
-    wanted = await _pools_to_recover(request)
+    wanted = (await read_json(request, _Pools)).pools
     return sync(await gateway(request).services.protection.unknown.look(wanted))
 
 
 async def recover_volumes(request: web.Request) -> web.StreamResponse:
     """POST /internal/recover/import: write that down."""
-    wanted = await _pools_to_recover(request)
+    wanted = (await read_json(request, _Pools)).pools
     await gateway(request).services.protection.unknown.recover(wanted, caller(request))
     return sync()
-
-
-async def _pools_to_recover(request: web.Request) -> list[PoolsPost]:
-    """Raises ForbiddenError for everybody but root of this member."""
-    if caller(request).protocol != "unix" or caller(request).forwarded:
-        raise ForbiddenError
-    return (await read_json(request, _Pools)).pools
 
 
 async def actors(request: web.Request) -> web.StreamResponse:

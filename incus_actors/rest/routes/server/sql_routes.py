@@ -8,8 +8,7 @@ from __future__ import annotations
 import msgspec
 from aiohttp import web
 
-from incus_actors.errors import ForbiddenError
-from incus_actors.rest.context import caller, gateway
+from incus_actors.rest.context import gateway
 from incus_actors.rest.http import RouteSpec, flag, read_json, sync
 
 
@@ -23,26 +22,18 @@ class SqlQuery(msgspec.Struct, kw_only=True):
 def routes() -> list[RouteSpec]:
     """Return the routes of this module."""
     return [
-        RouteSpec("GET", "/internal/sql", get_sql, access="member", consistency="fallback"),
-        RouteSpec("POST", "/internal/sql", post_sql, access="member", consistency="fallback"),
+        RouteSpec("GET", "/internal/sql", get_sql, access="root", consistency="fallback"),
+        RouteSpec("POST", "/internal/sql", post_sql, access="root", consistency="fallback"),
     ]
-
-
-def _check(request: web.Request) -> None:
-    requestor = caller(request)
-    if requestor.protocol != "unix" or requestor.forwarded:
-        raise ForbiddenError
 
 
 async def get_sql(request: web.Request) -> web.StreamResponse:
     """GET ?database=[&schema=1]: the database as SQL text (".dump", ".schema")."""
-    _check(request)
     name = request.query.get("database", "")
     return sync({"text": await gateway(request).services.sql.text(name, schema=flag(request, "schema"))})
 
 
 async def post_sql(request: web.Request) -> web.StreamResponse:
     """POST: run statements."""
-    _check(request)
     body = await read_json(request, SqlQuery)
     return sync({"Results": await gateway(request).services.sql.run(body.database, body.query)})

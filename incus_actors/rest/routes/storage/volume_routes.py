@@ -91,18 +91,14 @@ def _no_snapshot(handler: Handler) -> Handler:
 async def get_volumes(request: web.Request) -> web.StreamResponse:
     """URLs or volumes of a pool with their snapshots, from every member."""
     pool, type_ = request.match_info["pool"], request.match_info.get("type")
-    everything = all_projects(request)
     target = request.query.get("target", "")
     found = await use_cases(request).life.all_of(
         pool,
-        None if everything else project_of(request),
+        None if all_projects(request) else project_of(request),
         type_,
         gateway(request).routing.member_named(target) if target else None,
-        limited=caller(request).limited,
+        caller=caller(request),
     )
-    allowed = caller(request).projects
-    if everything and allowed is not None:
-        found = [volume for volume in found if volume.project in allowed]
     found = [shared_with(caller(request), volume) for volume in found]
     clustered = gateway(request).identity.clustered
     try:

@@ -237,13 +237,18 @@ class Archive:
 
     def member(self, name: str) -> AsyncGenerator[bytes, None]:
         """Yield one file of the archive. Raises CommandError if it isn't there."""
-        return self._output_of("tar", "--file=-", *DECOMPRESSORS[self._compression][1], *_wanted(name))
+        return self._tar(*_wanted(name))
+
+    def _tar(self, *options: str) -> AsyncGenerator[bytes, None]:
+        """Yield what tar makes of the archive. It is not left to unpack that: where it ends early, its decompressor would fail, and so would it."""
+        if not self._compression:
+            return self._output_of("tar", "--file=-", *options)
+        return commands.through(self._plain(), "tar", "--file=-", *options, within=commands.Within())
 
     async def disk(self, name: str) -> AsyncGenerator[bytes, None]:
         """Yield one file of the archive as the stream of a disk. Raises BadRequestError if it isn't there."""
-        options = (*DECOMPRESSORS[self._compression][1], *_wanted(name, "--list", "--verbose"))
         try:
-            listed = b"".join([chunk async for chunk in self._output_of("tar", "--file=-", *options)])
+            listed = b"".join([chunk async for chunk in self._tar(*_wanted(name, "--list", "--verbose"))])
         except commands.CommandError as error:
             raise BadRequestError(f"The backup has no {name}") from error
         fields = listed.split()

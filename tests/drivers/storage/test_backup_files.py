@@ -256,3 +256,12 @@ def test_a_compressor_that_is_not_here(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("PATH", "/nothing")
     with pytest.raises(BadRequestError, match=r"^Compression algorithm \"gzip\" isn't supported on this system$"):
         backup_files.compressor("gzip")
+
+
+async def test_a_disk_is_read_of_a_packed_backup_that_goes_on_behind_it(tmp_path):
+    """No machine with a snapshot could be imported: "The backup has no …"."""
+    rest = bytes(4 << 20)
+    items = [FileItem("backup/s.img", 4, bytes_of(b"disk")), FileItem("backup/volume.img", len(rest), bytes_of(rest))]
+    await write_archive(tmp_path / "backup", items, "gzip")
+    await write_disk(tmp_path / "disk", Archive(tmp_path / "backup").disk("backup/s.img"))
+    assert (tmp_path / "disk").read_bytes() == b"disk"

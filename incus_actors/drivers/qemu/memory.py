@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import os
 import stat
+import struct
 import time
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Final
@@ -30,6 +31,8 @@ KNOWN: Final = "qemu.state.json"
 KNOWN_BYTES_MAX: Final = 64 << 10
 TRANSFER_S: Final = 3600.0  #: QEMU hears nothing meanwhile
 LOOK_S: Final = 0.02
+#: Of qcow2: its mark, version, where the name of a backing file is, encryption, and features such as data in another file
+_HEADER: Final = struct.Struct(">4sIQ16xI36xQ")
 _NAME: Final = "memory"
 _KEYS: Final = ("server.crt", "server.key", "agent.crt", "agent.key")
 
@@ -101,12 +104,24 @@ def _opened(path: Path, mode: int) -> int:
     return file
 
 
+def _alone(file: int) -> int:
+    """Return the descriptor of a saved state, which names no other file: QEMU would open that, as it finds it on the host. Raises DriverError."""
+    try:
+        is_plain = _HEADER.unpack(os.pread(file, _HEADER.size, 0)) == (b"QFI\xfb", 3, 0, 0, 0)
+    except (OSError, struct.error):
+        is_plain = False
+    if not is_plain:
+        os.close(file)
+        raise DriverError("Its saved state is damaged")
+    return file
+
+
 def open_saved(volume: Path) -> tuple[Remembered, int] | None:
     """Return what is known of the memory in a volume, and a descriptor of that; None if there is none. Raises DriverError."""
     try:
         with os.fdopen(_opened(volume / KNOWN, os.O_RDONLY), "rb") as file:
             known = msgspec.json.decode(file.read(KNOWN_BYTES_MAX), type=Remembered)
-        return known, _opened(volume / FILE, os.O_RDWR)
+        return known, _alone(_opened(volume / FILE, os.O_RDWR))
     except FileNotFoundError:
         return None
     except msgspec.MsgspecError as error:

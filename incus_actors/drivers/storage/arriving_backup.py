@@ -16,7 +16,7 @@ from incus_actors.drivers import commands
 from incus_actors.drivers.base import DriverError
 from incus_actors.drivers.images.archive import DECOMPRESSORS, HEAD_BYTES, kind_of
 from incus_actors.drivers.poured import Poured, has_ended
-from incus_actors.drivers.storage.backup_files import INDEX, INDEX_BYTES_MAX, Chunks, bytes_of
+from incus_actors.drivers.storage.backup_files import INDEX, INDEX_BYTES_MAX, Chunks, bytes_of, check_stream
 from incus_actors.drivers.storage.tar_parts import BLOCK, entry_at, grouped, small_file
 from incus_actors.errors import BadRequestError
 
@@ -97,18 +97,23 @@ class ArrivingArchive:
         if packed:
             paths = {name: f"{path}.bin" for name, path in paths.items()}
         plain: Chunks = Poured(self._chunks, *command) if command else _after(b"", self._chunks)
-        async with contextlib.aclosing(plain), contextlib.aclosing(grouped(plain, _finder(paths))) as pieces:
+        async with (
+            contextlib.aclosing(plain),
+            contextlib.aclosing(grouped(plain, _finder(paths, packed=packed))) as pieces,
+        ):
             async for name, chunks in _in_turn(pieces, paths):
                 async with contextlib.aclosing(content(chunks) if packed else _after(notes[name], chunks)) as given:
                     yield name, given
             await has_ended(plain)  # the program's last word
 
 
-def _finder(paths: Mapping[str, str]) -> Callable[[bytes], str | None]:
+def _finder(paths: Mapping[str, str], *, packed: bool) -> Callable[[bytes], str | None]:
     """Return what gives the part that an entry with this name belongs to, None if it's of none."""
     names = {path.encode(): name for name, path in paths.items()}
 
     def find(name: bytes) -> str | None:
+        if packed:
+            check_stream(name, paths.values())
         words = name.split(b"/", 3)
         return next((names[at] for length in (2, 3) if (at := b"/".join(words[:length])) in names), None)
 

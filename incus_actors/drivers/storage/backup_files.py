@@ -11,7 +11,7 @@ import asyncio
 import contextlib
 import os
 import shutil
-from collections.abc import AsyncGenerator, Callable, Mapping, Sequence
+from collections.abc import AsyncGenerator, Callable, Collection, Mapping, Sequence
 from pathlib import Path
 
 from msgspec import Struct
@@ -186,6 +186,17 @@ async def forget_all(directory: Path, volume_id: int) -> None:
 # --- reading ------------------------------------------------------------------------------------------------
 
 
+def check_stream(name: bytes, paths: Collection[str]) -> None:
+    """Raise BadRequestError for a file of an optimized archive that would be left out: beside the streams `paths` a real Incus has one for
+    each subvolume inside."""
+    found = os.fsdecode(name)
+    if found.endswith(".bin") and found not in paths and any(found.startswith(f"{one[:-4]}_") for one in paths):
+        raise BadRequestError(
+            f'The backup has a subvolume inside its volume ("{found}"), in a form that can\'t be imported',
+            remedy="export it without --optimized-storage",
+        )
+
+
 class Archive:
     """An archive that was uploaded. Whatever reads it is confined, and handed nothing but the file."""
 
@@ -234,6 +245,16 @@ class Archive:
         """Return the archive as a plain tar, with small files of ours before its own. Whoever reads it may get a DriverError."""
         files = (tar_parts.small_file(name, data) for name, data in (first or {}).items())
         return Poured(self._path, *(DECOMPRESSORS[self._compression][0] or ("cat",)), before=b"".join(files))
+
+    async def check_streams(self, paths: Collection[str]) -> None:
+        """Raise BadRequestError if an optimized archive has more of a volume than these streams; CommandError."""
+        rest = b""
+        options = (*DECOMPRESSORS[self._compression][1], "--list", "--quoting-style=literal")
+        async with contextlib.aclosing(self._output_of("tar", "--file=-", *options)) as chunks:
+            async for chunk in chunks:
+                *names, rest = (rest + chunk).split(b"\n")
+                for name in names:
+                    check_stream(name, paths)
 
     def member(self, name: str) -> AsyncGenerator[bytes, None]:
         """Yield one file of the archive. Raises CommandError if it isn't there."""

@@ -229,6 +229,8 @@ async def _items(archive: Archive | ArrivingArchive, index: BackupIndex) -> Asyn
             async for part in parts:
                 yield part
         return
+    if index.optimized:
+        await archive.check_streams([f"{backup_prefix(name)}.bin" for name in names])
     for name in names:
         chunks: Chunks
         if index.optimized:

@@ -16,10 +16,10 @@ from drivers_kit import stream
 from incus_actors.drivers.base import DriverError
 from incus_actors.drivers.storage import arriving_backup
 from incus_actors.drivers.storage.arriving_backup import ArrivingArchive, look
-from incus_actors.drivers.storage.backup_files import INDEX, FileItem, TreeItem, bytes_of, write_archive
+from incus_actors.drivers.storage.backup_files import INDEX, Archive, FileItem, TreeItem, bytes_of, write_archive
 from incus_actors.drivers.storage.path_storage import tar_of, untar
 from incus_actors.drivers.storage.spool import as_file
-from incus_actors.errors import MemberError
+from incus_actors.errors import BadRequestError, MemberError
 
 PLACES = {"s1": "backup/snapshots/s1", "s2": "backup/snapshots/s2", "": "backup/container"}
 
@@ -77,6 +77,18 @@ async def test_streams_come_as_they_were(tmp_path: Path) -> None:
     async for name, chunks in archive.parts(PLACES, packed=True):
         found[name] = b"".join([chunk async for chunk in chunks])
     assert found == given
+
+
+async def test_subvolumes_in_an_optimized_backup_of_a_real_incus_are_not_left_out(tmp_path: Path) -> None:
+    """The names are those of Incus 6.0.4."""
+    files = {INDEX: b"i\n", "backup/container.bin": bytes(2 << 20), "backup/container_rootfs-in.bin": b"x"}
+    await write_archive(path := tmp_path / "b", [FileItem(n, len(d), bytes_of(d)) for n, d in files.items()], "none")
+    parts = (await opened(path.read_bytes())).parts({"": PLACES[""]}, packed=True)
+    with pytest.raises(BadRequestError, match="has a subvolume inside"):
+        _ = [chunk async for _, chunks in parts async for chunk in chunks]
+    with pytest.raises(BadRequestError, match="has a subvolume inside"):
+        await Archive(path).check_streams(["backup/container.bin"])
+    await Archive(path).check_streams(list(files))
 
 
 async def test_what_waits_takes_nobodys_place(tmp_path: Path) -> None:

@@ -299,6 +299,8 @@ async def _items(
             async for part in parts:
                 yield part
         return
+    if index.optimized:
+        await archive.check_streams([f"{backup_prefix(name, index.type)}.bin" for name in names])
     for name in names:
         prefix = backup_prefix(name, index.type)
         chunks: Chunks

@@ -51,7 +51,7 @@ def test_an_attached_volume_follows_on_zfs(lab: LabCluster, incus_on, unified) -
         def copied() -> bool:
             age_s = time.monotonic() - written_s
             (row,) = one.client.get("/internal/ha")["instances"]
-            return bool(row["goes_to"]) and row["loss_s"] < age_s
+            return row["loss_s"] is not None and row["loss_s"] < age_s  # None until its owner has said
 
         wait_for(copied, "a copy of what was written", timeout_s=120, every_s=0.3)
 

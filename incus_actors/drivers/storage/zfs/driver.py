@@ -29,7 +29,7 @@ from incus_actors.drivers.storage.raw_stream import read_disk
 from incus_actors.drivers.storage.sizes import check_beside, enlarge, fit, full_bytes, own_size, too_much, wanted_size
 from incus_actors.drivers.storage.specs import PoolSpec, Usage, VolumeSpec
 from incus_actors.drivers.storage.zfs import tools
-from incus_actors.drivers.storage.zfs.pools import ZFS, ZfsPools
+from incus_actors.drivers.storage.zfs.pools import DELETED, ZFS, ZfsPools
 from incus_actors.errors import BadRequestError
 
 with lazy.imports():
@@ -116,7 +116,12 @@ class ZfsStorage(ZfsPools):
         volume = VolumeSpec(pool, image.fingerprint, kind="image")
         dataset = self.dataset(volume)
         async with self._images.setdefault(dataset, asyncio.Lock()):
-            if not await tools.exists(f"{dataset}@{_CLONED}"):
+            try:
+                if await tools.value(f"{dataset}@{_CLONED}", DELETED):  # it is wanted again
+                    await run("zfs", "inherit", DELETED, dataset)
+            except CommandError as error:
+                if not tools.is_missing(error):
+                    raise
                 async with self._working(pool) as (work, path):
                     await self._make(work, path)
                     await unpack(image, path, progress)

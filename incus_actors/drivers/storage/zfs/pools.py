@@ -29,6 +29,7 @@ from incus_actors.errors import BadRequestError
 from incus_actors.model.config_values import is_true
 
 ZFS = "zfs"  #: the format of streams that only ZFS understands
+DELETED = "incus-actors:deleted"  #: of an image that stays for its clones
 _DATASETS = ("containers", "custom", "deleted", "images", DIRECTORY, "virtual-machines", "work")
 _POOL_NAME = re.compile(r"[A-Za-z][A-Za-z0-9_.:-]*(/[A-Za-z0-9][A-Za-z0-9_.: -]*)*")
 
@@ -216,10 +217,13 @@ class ZfsPools(MountedPools):
     async def cached_images(self, pool: PoolSpec) -> list[str]:
         """Return the fingerprints of the images that are cached in a pool."""
         prefix = f"{self.root(pool)}/images/"
-        return [e.removeprefix(prefix) for e in await tools.below(prefix.rstrip("/")) if e.startswith(prefix)]
+        text = await run("zfs", "list", "-H", "-r", "-t", "filesystem", "-o", f"name,{DELETED}", prefix.rstrip("/"))
+        found = (line.split("\t") for line in text.splitlines())
+        return [name.removeprefix(prefix) for name, mark in found if name.startswith(prefix) and mark == "-"]
 
     async def delete_image(self, pool: PoolSpec, fingerprint: str) -> None:
-        """Drop a cached image; one with clones is put aside until the last of them has gone. Idempotent."""
+        """Drop a cached image; one with clones is only marked until the last of them has gone. To give it another name zfs-fuse would unmount
+        them, and fail while any mount namespace has one. Idempotent."""
         volume = VolumeSpec(pool, fingerprint, kind="image")
         dataset = self.dataset(volume)
         async with self._images.setdefault(dataset, asyncio.Lock()):
@@ -230,9 +234,7 @@ class ZfsPools(MountedPools):
             except DriverError:
                 if not await tools.exists(dataset):
                     return
-                await self.unmount(dataset)
-                aside = f"{self.root(pool)}/deleted/{fingerprint[:32]}-{uuid.uuid4().hex}"
-                await tools.when_free("zfs", "rename", dataset, aside)
+                await run("zfs", "set", f"{DELETED}=true", dataset)
             await on_pool(self._remove_mountpoint, self.volume_path(volume))
 
     # --- datasets -------------------------------------------------------------------------------------------
@@ -278,8 +280,22 @@ class ZfsPools(MountedPools):
                 with contextlib.suppress(DriverError):  # the first error is the one that counts
                     await tools.mounting("zfs", "mount", dataset)
             raise
-        if "/deleted/" in origin:  # an image that only waited for its last clone to go
-            await commands.run_quietly("zfs", "destroy", "-r", origin.partition("@")[0])
+        await self._drop_deleted(origin.partition("@")[0])
+
+    async def _drop_deleted(self, image: str) -> None:
+        """Remove an image that only waited for its last clone to go; older versions put those into "deleted"."""
+        place = image.split("/")[-2:-1]
+        if place not in (["images"], ["deleted"]):
+            return
+        async with self._images.setdefault(image, asyncio.Lock()):
+            try:
+                waits = place == ["deleted"] or await tools.value(image, DELETED)
+            except CommandError as error:
+                if tools.is_missing(error):  # it went with another clone
+                    return
+                raise
+            if waits:
+                await commands.run_quietly("zfs", "destroy", "-r", image)
 
     def _remove_mountpoint(self, path: Path) -> None:
         with contextlib.suppress(OSError):

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import subprocess
 from pathlib import Path
 
@@ -18,6 +19,12 @@ def run(*argv: object) -> str:
 def loops_of(directory: Path) -> list[str]:
     disks = (directory / "disks").resolve()
     return [line for line in run("losetup", "--all").splitlines() if str(disks) in line or str(directory) in line]
+
+
+async def loops_gone(directory: Path) -> None:
+    async with asyncio.timeout(60):  # a container that others start just now has a copy of our mounts for a moment
+        while loops_of(directory):
+            await asyncio.sleep(0.05)
 
 
 def clean_up(tmp_path: Path) -> None:

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import asyncio
 import tempfile
 from collections.abc import AsyncIterator
 from pathlib import Path
@@ -15,7 +14,7 @@ from incus_actors.drivers.images.files import ImageFileStore
 from incus_actors.drivers.storage.btrfs.driver import BtrfsStorage
 from incus_actors.drivers.storage.specs import PoolSpec
 
-from .btrfs_kit import clean_up, loops_of
+from .btrfs_kit import clean_up, loops_gone
 
 
 @pytest.fixture
@@ -27,9 +26,7 @@ async def driver(tmp_path: Path) -> AsyncIterator[BtrfsStorage]:
         (tmp_path / "disks").symlink_to(memory)
         yield found
         clean_up(tmp_path)
-        async with asyncio.timeout(60):  # a container that others start just now has a copy of our mounts for a moment
-            while loops_of(tmp_path):
-                await asyncio.sleep(0.05)
+        await loops_gone(tmp_path)
 
 
 @pytest.fixture

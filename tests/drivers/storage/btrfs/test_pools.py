@@ -10,7 +10,7 @@ from incus_actors.drivers.storage import loop
 from incus_actors.drivers.storage.specs import PoolSpec
 from incus_actors.errors import BadRequestError, MemberError
 
-from .btrfs_kit import custom, loops_of, run
+from .btrfs_kit import custom, loops_gone, loops_of, run
 
 pytestmark = pytest.mark.real
 
@@ -28,13 +28,14 @@ async def test_a_pool_in_a_file_comes_grows_and_goes(driver, pool, tmp_path):
     assert (await driver.pool_usage(bigger)).total_bytes == 400 << 20
     assert "noatime" in mounts_naming(str(tmp_path))[0]
     run("umount", driver.pool_path(pool))  # the machine was restarted
-    assert loops_of(tmp_path) == []
+    await loops_gone(tmp_path)
     await driver.activate_pool(bigger)
     await driver.activate_pool(bigger)
     assert len(mounts_naming(str(tmp_path))) == 1
     await driver.delete_pool(bigger)
     await driver.delete_pool(bigger)
-    assert (mounts_naming(str(tmp_path)), loops_of(tmp_path)) == ([], [])
+    assert mounts_naming(str(tmp_path)) == []
+    await loops_gone(tmp_path)
     assert not file.exists()
     assert not driver.pool_path(pool).exists()
 

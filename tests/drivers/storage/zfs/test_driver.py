@@ -99,7 +99,10 @@ async def test_the_second_instance_of_an_image_is_a_clone(driver, pool, image):
     assert not (paths[1] / "rootfs/new").exists()
     assert await driver.cached_images(pool) == [image.fingerprint]
     assert (await driver.volume_usage(VolumeSpec(pool, image.fingerprint, kind="image"))).used_bytes > 100_000
-    await driver.delete_image(pool, image.fingerprint)  # clones keep it, aside
+    command = ["unshare", "--mount", "sh", "-c", "echo; read end"]  # as a container that starts just now
+    with subprocess.Popen(command, stdin=subprocess.PIPE, stdout=subprocess.PIPE) as other:
+        other.stdout.readline()
+        await driver.delete_image(pool, image.fingerprint)  # clones keep it, aside
     await driver.delete_image(pool, image.fingerprint)
     assert await driver.cached_images(pool) == []
     assert await driver.origin_bytes(VolumeSpec(pool, "c1")) > 100_000
@@ -107,6 +110,10 @@ async def test_the_second_instance_of_an_image_is_a_clone(driver, pool, image):
     for name in ("c1", "c2", "c3"):
         await driver.delete_volume(VolumeSpec(pool, name))
     assert datasets(pool) == [f"images/{image.fingerprint}"]
+    await driver.create_volume(VolumeSpec(pool, "c4"), image)
+    await driver.delete_image(pool, image.fingerprint)
+    await driver.delete_volume(VolumeSpec(pool, "c4"))
+    assert datasets(pool) == []
     await driver.delete_pool(pool)
 
 

@@ -14,18 +14,20 @@ from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING
 
+from incus_actors import lazy
 from incus_actors.domain.generations import volume_in
 from incus_actors.drivers import commands
 from incus_actors.drivers.base import DriverError
 from incus_actors.drivers.storage import trees
 from incus_actors.drivers.storage.btrfs import calls as kernel
-from incus_actors.drivers.storage.btrfs import streams
 from incus_actors.drivers.storage.btrfs.calls import in_thread
-from incus_actors.drivers.storage.btrfs.capture import Sources, capture, has_changed, remove
-from incus_actors.drivers.storage.btrfs.nested import Nested
 from incus_actors.drivers.storage.generations import DIRECTORY, PART, Captured, Subject, part_of
 from incus_actors.drivers.storage.pool_threads import listed, on_pool, to_the_end
 from incus_actors.drivers.storage.specs import PoolSpec, VolumeSpec
+
+with lazy.imports():
+    from incus_actors.drivers.storage.btrfs import capture, streams
+    from incus_actors.drivers.storage.btrfs.nested import Nested
 
 if TYPE_CHECKING:
     from incus_actors.drivers.storage.btrfs.driver import BtrfsStorage
@@ -45,7 +47,7 @@ class BtrfsGenerations:
         self._storage = storage
         self._arriving: list[tuple[set[str], asyncio.Event]] = []  #: pieces, and the end of their stream
 
-    def _directory(self, pool: PoolSpec) -> Path:
+    def _made_directory(self, pool: PoolSpec) -> Path:
         directory = self._storage.pool_path(pool) / DIRECTORY
         directory.mkdir(mode=0o700, exist_ok=True)
         return directory
@@ -60,7 +62,7 @@ class BtrfsGenerations:
     async def made_s(self, pool: PoolSpec, name: str) -> float | None:
         """See Generations."""
         try:
-            return (await on_pool(kernel.about, await on_pool(self._directory, pool) / name)).made_s
+            return (await on_pool(kernel.about, await on_pool(self._made_directory, pool) / name)).made_s
         except OSError:
             return None
 
@@ -72,7 +74,7 @@ class BtrfsGenerations:
             return []
         whole = await in_thread(_complete, directory)
         halves = sorted(entry.name for entry in await listed(directory) if entry.name.partition(PART)[0] not in whole)
-        await in_thread(remove, directory, halves)
+        await in_thread(capture.remove, directory, halves)
         await in_thread(kernel.settle, directory)
         return halves
 
@@ -82,8 +84,10 @@ class BtrfsGenerations:
         for subject in subjects:
             snapshots = {self._snapshot_path(subject, name): new for name, new in subject.snapshots.items()}
             attached = {key: storage.volume_path(volume) for key, volume in subject.attached.items()}
-            sources[subject.new] = Sources(storage.volume_path(subject.volume), snapshots, attached)
-        return await in_thread(capture, self._nested(pool), await on_pool(self._directory, pool), subjects, sources)
+            sources[subject.new] = capture.Sources(storage.volume_path(subject.volume), snapshots, attached)
+        return await in_thread(
+            capture.capture, self._nested(pool), await on_pool(self._made_directory, pool), subjects, sources
+        )
 
     def _snapshot_path(self, subject: Subject, name: str) -> Path:
         key, slash, its = name.partition("/")
@@ -94,7 +98,7 @@ class BtrfsGenerations:
         self, pool: PoolSpec, name: str, before: str, _to: int = 0, base: str = ""
     ) -> AsyncGenerator[bytes, None]:
         """See Generations."""
-        directory = await on_pool(self._directory, pool)
+        directory = await on_pool(self._made_directory, pool)
         attached, wanted = volume_in(name), list[tuple[Path, Path | None]]()
         for part in (*await in_thread(_parts, directory, name), ""):
             known = f"{base}{part}" if base and part else f"{before}{part}"
@@ -110,7 +114,7 @@ class BtrfsGenerations:
         self, pool: PoolSpec, parts: AsyncIterator[tuple[str, AsyncIterator[bytes]]]
     ) -> Mapping[str, str]:
         """See Generations. One program takes all of them, one stream after the other; one with subvolumes inside has a program to itself."""
-        directory = await on_pool(self._directory, pool)
+        directory = await on_pool(self._made_directory, pool)
         root, names, problems = self._storage.pool_path(pool), list[str](), list[str]()
         special: list[tuple[str, streams.Lists, AsyncIterator[bytes]]] = []
 
@@ -151,7 +155,7 @@ class BtrfsGenerations:
         self, pool: PoolSpec, name: str, lists: streams.Lists, chunks: AsyncIterator[bytes]
     ) -> list[str]:
         """Take a generation that is none until the subvolumes inside it are kept, too; return what went wrong. Raises what `chunks` raises."""
-        directory, nested = await on_pool(self._directory, pool), self._nested(pool)
+        directory, nested = await on_pool(self._made_directory, pool), self._nested(pool)
         if await on_pool((directory / name).exists):
             return []
         if any(tree.partition(PART)[0] != name for tree in lists):
@@ -165,7 +169,7 @@ class BtrfsGenerations:
                     await to_the_end(in_thread(nested.adopt_pieces, directory, lists))
                 await on_pool(mark.unlink)
             except BaseException as error:
-                await in_thread(remove, directory, [name, *pieces])
+                await in_thread(capture.remove, directory, [name, *pieces])
                 await in_thread(nested.sweep_pieces)
                 if not isinstance(error, commands.CommandError):
                     raise
@@ -186,28 +190,30 @@ class BtrfsGenerations:
 
     async def weight(self, pool: PoolSpec, name: str) -> int:
         """See Weighs."""
-        path = await on_pool(self._directory, pool) / name
+        path = await on_pool(self._made_directory, pool) / name
         pieces = await in_thread(self._nested(pool).pieces_in, path)
         return sum([await self._storage.weight(pool, one) for one in (path, *pieces)])
 
     async def drop(self, pool: PoolSpec, names: Collection[str]) -> Collection[str]:
         """See Generations."""
-        stay = await in_thread(remove, await on_pool(self._directory, pool), names)
+        stay = await in_thread(capture.remove, await on_pool(self._made_directory, pool), names)
         await in_thread(self._nested(pool).sweep_pieces)
         return stay
 
     async def differs(self, pool: PoolSpec, name: str, volume: VolumeSpec) -> bool:
         """See Generations."""
-        directory, path = await on_pool(self._directory, pool), self._storage.volume_path(volume)
+        directory, path = await on_pool(self._made_directory, pool), self._storage.volume_path(volume)
         return await in_thread(_differs, self._nested(pool), directory, name, path)
 
     async def whose(self, volume: VolumeSpec) -> Collection[str]:
         """See Generations."""
-        return await in_thread(_whose, await on_pool(self._directory, volume.pool), self._storage.volume_path(volume))
+        return await in_thread(
+            _whose, await on_pool(self._made_directory, volume.pool), self._storage.volume_path(volume)
+        )
 
     async def promote(self, pool: PoolSpec, name: str, volume: VolumeSpec, snapshots: Mapping[str, str]) -> None:
         """See Generations."""
-        storage, directory = self._storage, await on_pool(self._directory, pool)
+        storage, directory = self._storage, await on_pool(self._made_directory, pool)
         path = storage.volume_path(volume)
         if await on_pool(path.exists):
             raise DriverError(f'Volume "{volume.name}" already exists in storage pool "{pool.name}"')
@@ -261,7 +267,7 @@ def _settled(directory: Path, names: Collection[str]) -> set[str]:
             found = kernel.about(directory / name)
             if found.read_only and found.received_uuid:
                 whole.add(name)
-    remove(directory, set(names) - whole)
+    capture.remove(directory, set(names) - whole)
     kernel.settle(directory)
     return whole
 
@@ -271,7 +277,9 @@ def _differs(nested: Nested, directory: Path, name: str, volume: Path) -> bool:
     found, there = kernel.about(volume), _complete(directory, parts=True)
     if found.changed <= found.made and any(one.uuid == found.parent_uuid for one in there.values()):
         return False  # it has no subvolumes inside: putting them there is a change
-    return name not in there or has_changed(there[name], found) or nested.changed_inside(directory / name, volume)
+    return (
+        name not in there or capture.has_changed(there[name], found) or nested.changed_inside(directory / name, volume)
+    )
 
 
 def _whose(directory: Path, path: Path) -> set[str]:

@@ -119,6 +119,24 @@ async def test_there_with_snapshots_and_then_only_what_has_changed(pair, monkeyp
     assert plan_queries.plans(second.database) == []
 
 
+async def test_the_source_does_not_end_before_the_target(pair):
+    """The client starts what it has moved when either has ended. A real Incus was still busy, and the move failed."""
+    first, second = pair
+    away, come, ended = first.instances.migrations, second.instances.migrations, []
+
+    async def send(line):
+        await away.send(away.check_source("default", "c1", InstancePost(migration=True)), line)
+        ended.append("source")
+
+    async def take(line):
+        await come.take_in(come.check_new("default", posted("c2")), line, ignore, limited=False)
+        await asyncio.sleep(0.1)
+        ended.append("target")
+
+    assert await carry(send, take) == (None, None)
+    assert ended == ["target", "source"]
+
+
 async def test_a_snapshot_becomes_an_instance_and_a_move_keeps_its_identity(pair):
     first, second = pair
     async with served(first) as api:

@@ -374,6 +374,9 @@ def test_an_optimized_backup_comes_back_on_another_member(incus, tmp_path) -> No
     with tarfile.open(archive) as found:
         assert found.getnames() == ["backup/index.yaml", "backup/snapshots/s0.bin", "backup/container.bin"]
     assert "differs from the target storage pool driver" in incus.fails("import", str(archive), "o2", "-s", "default")
+    half = tmp_path / "half.tar.gz"
+    half.write_bytes(archive.read_bytes()[: archive.stat().st_size // 2])
+    assert "Backup is damaged: " in incus.fails("import", str(half), "o2")
     incus("import", str(archive), "o2")
     assert incus("file", "pull", "o2/root/f", "-") == "now"
     incus("snapshot", "restore", "o2", "s0")

@@ -25,7 +25,7 @@ def lab(tmp_path_factory):
             found.destroy()
 
 
-def test_containers_and_volumes_on_zfs(lab, incus_on, unified) -> None:
+def test_containers_and_volumes_on_zfs(lab, incus_on, unified, tmp_path) -> None:
     incus = incus_on(lab.members[0])
     drivers = json.loads(incus("query", "/1.0"))["environment"]["storage_supported_drivers"]
     assert "zfs" in [driver["Name"] for driver in drivers]
@@ -45,6 +45,11 @@ def test_containers_and_volumes_on_zfs(lab, incus_on, unified) -> None:
     incus("exec", "z2", "--", "touch", "/root/later")
     incus("move", "z2", "--target", "m3")
     assert incus("exec", "z2", "--", "ls", "/root") == "later\n"
+    incus("export", "z2", str(tmp_path / "z2.tar.gz"), "--optimized-storage")
+    incus("import", str(tmp_path / "z2.tar.gz"), "z4")
+    assert incus("file", "pull", "z4/root/later", "-") == ""
+    incus("snapshot", "restore", "z4", "s0")
+    assert incus.fails("file", "pull", "z4/root/later", "-")
     incus("snapshot", "restore", "z2", "s0")
     assert incus("exec", "z2", "--", "ls", "/root") == ""
     incus("storage", "volume", "create", "z", "v", "--target", "m1", "size=20MiB")
@@ -60,7 +65,7 @@ def test_containers_and_volumes_on_zfs(lab, incus_on, unified) -> None:
         return any(copy["age_s"] is not None for copy in row["copies"])
 
     wait_for(is_copied, "a copy of z3 on another member")
-    incus("delete", "-f", "z1", "z2", "z3")
+    incus("delete", "-f", "z1", "z2", "z3", "z4")
     for volume in "vw":
         incus("storage", "volume", "delete", "z", volume)
     incus("image", "delete", "tiny")

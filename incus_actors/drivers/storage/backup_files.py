@@ -10,8 +10,9 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import os
+import re
 import shutil
-from collections.abc import AsyncGenerator, Callable, Collection, Mapping, Sequence
+from collections.abc import AsyncGenerator, Callable, Collection, Iterator, Mapping, Sequence
 from pathlib import Path
 
 from msgspec import Struct
@@ -35,6 +36,8 @@ with lazy.imports():
 Chunks = AsyncGenerator[bytes, None] | Poured
 INDEX = "backup/index.yaml"
 INDEX_BYTES_MAX = 4 << 20
+#: What tar says of its input, and not of the place where it writes.
+_TAR_OF_DAMAGE = re.compile("Unexpected EOF|Not found in archive|Skipping to next header|Child returned status")
 #: Compressors by Incus' names; a level may follow the name.
 _COMPRESSORS = {
     "bzip2": ["bzip2"],
@@ -195,6 +198,21 @@ def check_stream(name: bytes, paths: Collection[str]) -> None:
             f'The backup has a subvolume inside its volume ("{found}"), in a form that can\'t be imported',
             remedy="export it without --optimized-storage",
         )
+
+
+@contextlib.contextmanager
+def naming_damage() -> Iterator[None]:
+    """Raise BadRequestError when the block fails because an uploaded archive is cut off or garbled."""
+    try:
+        yield
+    except tar_parts.BrokenTarError as error:
+        raise BadRequestError(f"Backup is damaged: {error}") from error
+    except commands.CommandError as error:
+        unpacks = any(command[:1] == [error.program] for command, _ in DECOMPRESSORS.values())
+        if not (unpacks or (error.program == "tar" and _TAR_OF_DAMAGE.search(error.stderr))):
+            raise
+        said = error.stderr.strip().partition("\n")[0]
+        raise BadRequestError(f"Backup is damaged: {said}") from error
 
 
 class Archive:

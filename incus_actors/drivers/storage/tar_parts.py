@@ -48,6 +48,10 @@ def small_file(name: str, data: bytes) -> bytes:
 # --- reading ------------------------------------------------------------------------------------------------
 
 
+class BrokenTarError(DriverError):
+    """What is read is no whole tar."""
+
+
 class Entry(Struct, frozen=True):
     """One of a tar: its bytes begin at `begin` of what was looked at, and end, filled up to a block, at `end`. `name` None: it is the
     end mark of the tar."""
@@ -108,7 +112,7 @@ def _size(header: bytes) -> int:
         return int.from_bytes(field[1:], "big")
     text = field.strip(b" \0")
     if text.strip(b"01234567"):
-        raise DriverError("A tar header is damaged")
+        raise BrokenTarError("A tar header is damaged")
     return int(text, 8) if text else 0
 
 
@@ -163,7 +167,7 @@ async def grouped(
         if at > given:
             yield group, _cut(buffer, given, at)
         del buffer[:at]
-    raise DriverError("A tar ended early")
+    raise BrokenTarError("A tar ended early")
 
 
 def _cut(data: bytearray, begin: int, end: int) -> bytes:

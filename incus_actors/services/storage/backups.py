@@ -14,7 +14,7 @@ from pathlib import Path
 from incus_actors.actors.plans.plans import Beginning
 from incus_actors.actors.storage.messages import ReceiveVolume
 from incus_actors.drivers.storage.arriving_backup import ArrivingArchive
-from incus_actors.drivers.storage.backup_files import Archive, Chunks
+from incus_actors.drivers.storage.backup_files import Archive, Chunks, naming_damage
 from incus_actors.drivers.storage.base import BACKUP, RAW, backup_prefix
 from incus_actors.drivers.storage.raw_stream import read_disk
 from incus_actors.errors import ApiError, BadRequestError, ConflictError, ForbiddenError, MemberError, NotFoundError
@@ -139,7 +139,8 @@ class VolumeBackupService:
         what is of others in the pool: those are taken from administrators only.
         """
         async with self._tools.host.packing.turn(caller):
-            row = await self._import(pool, project, name, upload, limited=limited)
+            with naming_damage():
+                row = await self._import(pool, project, name, upload, limited=limited)
         self._tools.created(row, caller)
 
     async def _import(

@@ -17,7 +17,7 @@ from instance_kit import Machine, ignore, machines, until
 
 from incus_actors.drivers.storage import arriving_backup, backup_files
 from incus_actors.drivers.storage.backup_files import Archive
-from incus_actors.errors import ApiError
+from incus_actors.errors import ApiError, BadRequestError
 from incus_actors.model.instances import InstanceBackupsPost, InstanceSnapshotsPost
 from incus_actors.services.instances.backups import imports
 from incus_actors.services.instances.backups.backup_index import InstanceIndex
@@ -137,6 +137,9 @@ async def test_a_damaged_archive_leaves_nothing(machine: Machine) -> None:
         assert_nothing_left(machine, "c1")
     with pytest.raises(ApiError, match="Backup is damaged: "):
         await take_in(machine, packed[:100], "c2")
+    for half in (data[: len(data) // 2 + 1], packed[: len(packed) * 2 // 3]):
+        with pytest.raises(BadRequestError, match="Backup is damaged: "):
+            await take_in(machine, half, "c2")
 
 
 @pytest.fixture

@@ -21,7 +21,7 @@ from incus_actors.domain.instance_config import HIDDEN_PREFIX, check_config
 from incus_actors.drivers.images.metadata import write_plain
 from incus_actors.drivers.rootfs import MARKER
 from incus_actors.drivers.storage.arriving_backup import ArrivingArchive, look
-from incus_actors.drivers.storage.backup_files import Archive, Chunks
+from incus_actors.drivers.storage.backup_files import Archive, Chunks, naming_damage
 from incus_actors.drivers.storage.base import BACKUP, backup_prefix
 from incus_actors.drivers.storage.pool_threads import on_pool
 from incus_actors.drivers.storage.specs import VolumeSpec
@@ -129,7 +129,8 @@ class InstanceImportService:
         what is of others in the pool: those are taken from administrators only.
         """
         async with self._host.packing.turn(caller):
-            await self._restore(project, name, pool, upload, report, caller, limited=limited, target=target)
+            with naming_damage():
+                await self._restore(project, name, pool, upload, report, caller, limited=limited, target=target)
 
     async def _restore(
         self,

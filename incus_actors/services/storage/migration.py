@@ -42,7 +42,7 @@ T = TypeVar("T")
 WORK_S: Final = 24 * 3600.0
 STUCK_S: Final = 1800.0  #: a target on `dir` says nothing while it copies the volume for a snapshot
 LAST_WORD_S: Final = 1.0  #: for the reason of the other side, which is on its way once something breaks off
-HANG_UP_S: Final = 10.0  #: for a target that has everything to finish its own operation
+HANG_UP_S: Final = 3.0  #: for a target that has everything to finish its own operation
 INDEX_BYTES_MAX: Final = 16 << 20
 INDEX_PARTS_MAX: Final = 200_000  #: lists and maps: nothing else runs in this process while they are made
 TENANT_VALUES_MAX: Final = 50_000  #: of any kind, in an index: some hundred snapshots
@@ -270,7 +270,8 @@ async def _outcome(control: Wire) -> Outcome:
 
 async def _hung_up(control: Wire) -> None:
     """Return when the target has hung up. The client goes on as soon as either operation ends, and starts what it has moved: a real
-    Incus that has told us of its success is still "busy" creating it."""
+    Incus that has told us of its success is still "busy" creating it, and waits for a last word of ours."""
+    await _tell(control, Outcome(True))
     with suppress(ConnectionError, TimeoutError):
         async with asyncio.timeout(HANG_UP_S):
             await _message(control)

@@ -130,6 +130,7 @@ async def test_the_source_does_not_end_before_the_target(pair):
 
     async def take(line):
         await come.take_in(come.check_new("default", posted("c2")), line, ignore, limited=False)
+        assert Outcome.read(await line.control.receive()).success  # which a real one waits for
         await asyncio.sleep(0.1)
         ended.append("target")
 

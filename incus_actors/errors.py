@@ -11,6 +11,7 @@ from typing import ClassVar
 #: What reading a value raises that should never have been written down. Who goes over rows of many objects catches these for
 #: each object, so that one costs itself and nobody else.
 UNREADABLE = (ValueError, TypeError, LookupError, ArithmeticError, AttributeError)
+_OUR_OWN_REFUSALS = ("Invalid configuration key: ", " is not supported by this server", ", which this server hasn't")
 
 
 class ApiError(Exception):
@@ -94,6 +95,9 @@ class NotImplementedHereError(MemberError):
 
 
 def refused_change(error: BadRequestError) -> MemberError:
-    """Return how Incus refuses a change of an instance or a profile: with 500, or with 404 if a device names what isn't there."""
+    """Return how Incus refuses a change of an instance or a profile: with 500, or with 404 if a device names what isn't there. What only
+    we refuse stays a 400."""
+    if any(words in str(error) for words in _OUR_OWN_REFUSALS):
+        return MemberError(str(error), status=error.status)
     is_missing = str(error).endswith((": Network not found", ": Storage pool not found", ": Storage volume not found"))
     return MemberError(str(error), status=404 if is_missing else None)

@@ -33,6 +33,10 @@ async def ansible(api: Api, method: str, path: str, body: Any = None) -> dict[st
     return answer
 
 
+async def test_the_paths_of_old_ansible_are_unknown_as_in_incus(api) -> None:
+    assert (await api("GET", "/1.0/containers"))[0] == 404
+
+
 async def test_an_instance_by_ansible(api) -> None:
     assert (await ansible(api, "GET", "/1.0/instances?project="))["type"] == "sync"
     assert (await ansible(api, "GET", "/1.0/instances/web"))["error_code"] == 404
@@ -78,3 +82,13 @@ async def test_an_instance_by_terraform(api) -> None:
 def test_a_body_is_json_unless_its_header_says_otherwise(headers, bytes_) -> None:
     """Of new instances and new volumes; aiohttp takes a request without the header for an octet-stream."""
     assert is_binary(make_mocked_request("POST", "/1.0/storage-pools/default/volumes/custom", headers)) is bytes_
+
+
+async def test_only_what_incus_refuses_with_500_gets_that_status(api) -> None:
+    assert (await api("POST", "/1.0/instances", {"name": "e1", "source": {"type": "none"}}))[0] == 200
+    for config, status in (({"nonsense": "1"}, 500), ({"user.a\fb": "1"}, 400)):
+        assert (await api("PATCH", "/1.0/instances/e1", {"config": config}))[0] == status, config
+    status, said = await api(
+        "POST", "/1.0/instances/e1", {"migration": True, "project": "default", "pool": "default", "profiles": ["no"]}
+    )
+    assert (status, 'Requested profile "no"' in str(said)) == (400, True)

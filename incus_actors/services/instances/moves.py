@@ -153,7 +153,7 @@ class InstanceMoveService:
         ids = queries.profile_ids(database, project, set(names))
         for profile in names:
             if profile not in ids:
-                raise MemberError(f'Requested profile "{profile}" doesn\'t exist')
+                raise BadRequestError(f'Requested profile "{profile}" doesn\'t exist')
         given = {key: value for key, value in (post.config or {}).items() if not key.startswith("volatile.")}
         check_config(given, instance_type=record.type)
         config = {key: value for key, value in {**record.config, **given}.items() if value}

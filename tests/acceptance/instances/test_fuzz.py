@@ -33,13 +33,32 @@ SECONDS = float(os.environ.get("INCUS_ACTORS_FUZZ", "0"))
 SEED = int(os.environ.get("INCUS_ACTORS_FUZZ_SEED") or time.time_ns() % 1_000_000)
 OPENAPI = Path(__file__).parents[2] / "contract" / "instances-openapi.yaml"
 STUCK_S = 120
-#: Refusals of bad input to which Incus 6.0.4 gives the status 500, and so must we; besides these, every refusal of an instance's PATCH.
+#: Refusals of bad input to which Incus 6.0.4 gives the status 500, and so must we. Beside each: what was sent to a real one, which
+#: answered 500. Nothing comes into these lists that wasn't tried there.
 AS_INCUS = (
-    "^Invalid (config|devices|expanded devices|root disk device|filter): ",
-    "^Invalid template filename$|^Unsupported operation$|^Invalid type .* for field ",
-    "^Requested profile .* doesn't exist|^Unable to perform live container migration",
-    "^Failed checking if instance (creation|update) allowed: |^Must specify one of alias, fingerprint or properties",
-    ": (directory not empty|is a directory|device or resource busy|file name too long)$",
+    "^Invalid template filename$",  # GET, POST and DELETE of metadata/templates?path=/a
+    "^Unsupported operation$",  # ?filter=name gt a
+    "^Invalid type .* for field ",  # ?filter=nono eq a
+    "^Requested profile .* doesn't exist",  # a new instance, or a copy, with "profiles": ["no"]
+    "^Unable to perform live container migration",  # "migration" and "live" for one that runs
+    "^Failed checking if instance creation allowed: ",  # security.privileged in a restricted project
+    "^Must specify one of alias, fingerprint or properties",  # "source": {"type": "image"}
+    ": (directory not empty|device or resource busy)$",  # DELETE of files?path=/etc, and of /
+    ": (is a directory|file name too long)$",  # POST of files?path=/etc, and of a name with 300 letters
+)
+#: The same for the PATCH of an instance, which has no operation that could fail instead.
+AS_INCUS_PATCHES = (
+    "^Invalid config: ",  # an unknown key; nonsense in limits.cpu, raw.lxc, raw.idmap, snapshots.schedule
+    "^Invalid devices: ",  # no name, no type, an unknown type, "size": "x"
+    "^Invalid (expanded devices|root disk device): ",  # "root": {"type": "none"}; "profiles": []
+    "^Failed add validation for device ",  # a disk whose source isn't there
+    "^Failed to start device ",  # a nic whose parent isn't there
+    "^Cannot update root disk device pool name",  # another pool
+    "^Duplicate profile found in request",  # "profiles": ["default", "default"]
+    "^Failed checking if instance update allowed: ",  # linux.kernel_modules in a restricted project
+    "^setting cgroup item for the container failed",  # limits.memory=1 for one that runs
+    "^Volatile idmap keys can't be deleted",  # "volatile.idmap.next": ""
+    "^Instance is busy running ",  # while it stops
 )
 #: Requests that work. Most of what schemathesis draws is laid over one of them, or it would never pass the first check.
 SOUND: dict[str, list[dict[str, Any]]] = {
@@ -80,9 +99,9 @@ pytestmark = [
 
 
 def is_as_incus(method: str, path: str, error: str) -> bool:
-    """Whether a 500 is a refusal. What nobody foresaw in a PATCH is found all the same, by its traceback."""
+    """Whether a 500 is a refusal that a real Incus gives that status, too."""
     patches = method == "PATCH" and path.partition("?")[0].count("/") == 3
-    return patches or re.search("|".join(AS_INCUS), error, re.DOTALL) is not None
+    return re.search("|".join(AS_INCUS_PATCHES if patches else AS_INCUS), error, re.DOTALL) is not None
 
 
 def operations() -> list[Any]:

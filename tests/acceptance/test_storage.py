@@ -7,6 +7,7 @@ import re
 import shutil
 import subprocess
 import tarfile
+from pathlib import Path
 
 import pytest
 
@@ -381,3 +382,13 @@ def test_an_optimized_backup_comes_back_on_another_member(incus, tmp_path) -> No
     assert incus("file", "pull", "o2/root/f", "-") == "now"
     incus("snapshot", "restore", "o2", "s0")
     assert incus("file", "pull", "o2/root/f", "-") == "then"
+
+
+def test_an_optimized_backup_of_a_real_incus(incus) -> None:
+    incus("import", str(Path(__file__).with_name("optimized-by-incus-6.0.4.tar.gz")), "e1", "-s", "fast")
+    try:
+        assert incus("file", "pull", "e1/f", "-") == "now"
+        incus("snapshot", "restore", "e1", "s0")
+        assert incus("file", "pull", "e1/f", "-") == "then"
+    finally:
+        incus("delete", "e1")

@@ -91,6 +91,24 @@ def test_to_other_servers_and_back(servers, incus_on, unified, client_configurat
             one("remote", "remove", name)
 
 
+def test_to_another_cluster_and_back_through_a_member_that_has_nothing(incus, servers, incus_on) -> None:
+    lab = servers(1)
+    lab.bootstrap()
+    for name, client in (("near", incus), ("far", incus_on(lab.members[0]))):
+        incus("remote", "add", name, client("config", "trust", "add", "me", "-q").split()[-1], "--accept-certificate")
+    try:
+        incus("init", "tiny", "c1", "--target", "m3")
+        incus("snapshot", "create", "c1", "s0")
+        incus("move", "near:c1", "far:c1", "--mode", "relay")  # only the client reaches both labs
+        incus("move", "far:c1", "near:c2", "--target", "m2", "--mode", "relay")
+        assert incus("list", "-f", "csv", "-c", "nSL").split() == ["c2,1,m2"]
+    finally:
+        for name in ("near", "far"):
+            incus("remote", "remove", name)
+        trusted = dict(row.split(",") for row in incus("config", "trust", "list", "-f", "csv", "-c", "nf").splitlines())
+        incus("config", "trust", "remove", trusted["me"])
+
+
 SCRIPTLET = """
 def instance_placement(request, candidate_members):
     if request.name == "never":

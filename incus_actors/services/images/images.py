@@ -12,6 +12,7 @@ import logging
 from collections import Counter
 from collections.abc import AsyncIterator, Callable, Mapping, Sequence
 from datetime import UTC, datetime
+from functools import partial
 from typing import TYPE_CHECKING, Any
 
 import msgspec
@@ -53,6 +54,7 @@ from incus_actors.services.instances.instances import Members
 from incus_actors.services.progress import Report, Unwatched, progress_text
 from incus_actors.services.projects import guard as project_guard
 from incus_actors.services.storage.snapshots import normal_time
+from incus_actors.state.queries import certificates
 from incus_actors.state.queries import images as queries
 from incus_actors.state.queries import instances as instance_queries
 from incus_actors.state.queries.projects import owner_id
@@ -160,7 +162,8 @@ class ImageService:
     def shown_to_strangers(self, project: str, fingerprint: str, secret: str) -> Image:
         """Return a public image, or one that the secret is for. Raises NotFoundError, as for one that there isn't."""
         image = self.get(project, fingerprint)
-        if not image.public and not self.secrets.check(project, image.fingerprint, secret):
+        may_use = partial(certificates.may_use, self._host.database(), project)
+        if not image.public and not self.secrets.check(project, image.fingerprint, secret, may_use):
             raise NotFoundError(f'Image "{fingerprint}" not found')
         return for_strangers(image)
 

@@ -100,11 +100,12 @@ class ImageRequests:
         metadata = None if expected is None else {"secret": secrets.token_hex(32)}
         return Task("Downloading image", take, metadata=metadata)
 
-    def secret(self, project: str, fingerprint: str) -> Token:
-        """Return a secret with which another server can fetch this image for a while."""
+    def secret(self, project: str, fingerprint: str, caller: Caller) -> Token:
+        """Return a secret with which another server can fetch this image for a while; a tenant's ends with his rights."""
         whole = self._images.get(project, fingerprint).fingerprint
         about = {"images": [url_of("images", whole, project=project)]}
-        return Token(_TOKEN, about, {"secret": self._images.secrets.make(project, whole)}, VALID_S)
+        secret = self._images.secrets.make(project, whole, caller.username if caller.limited else "")
+        return Token(_TOKEN, about, {"secret": secret}, VALID_S)
 
     def delete(self, project: str, fingerprint: str, caller: Caller) -> Job:
         """Return how an image is removed, also one that instances were made from."""

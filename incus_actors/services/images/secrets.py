@@ -24,17 +24,18 @@ class ImageSecrets:
         self._directory = directory
         self._clock_s = clock_s
 
-    def make(self, project: str, fingerprint: str) -> str:
-        """Return a secret for one image of a project. Raises OSError."""
-        until = f"{int(self._clock_s()) + VALID_S:x}"
-        return until + self._sign("fetch", project, fingerprint, until)
+    def make(self, project: str, fingerprint: str, tenant: str = "") -> str:
+        """Return a secret for one image of a project; `tenant`: the certificate on whose rights it depends. Raises OSError."""
+        terms = f"{int(self._clock_s()) + VALID_S:x}" + (f"-{tenant}" if tenant else "")
+        return terms + self._sign("fetch", project, fingerprint, terms)
 
-    def check(self, project: str, fingerprint: str, secret: str) -> bool:
-        """Return whether a secret is for this image and still good. Raises OSError."""
-        until, signature = secret[:-64], secret[-64:]
-        if not secret.isascii() or not hmac.compare_digest(self._sign("fetch", project, fingerprint, until), signature):
+    def check(self, project: str, fingerprint: str, secret: str, may_use: Callable[[str], bool]) -> bool:
+        """Return whether a secret is for this image and still good; `may_use(tenant)`: he still has the project. Raises OSError."""
+        terms, signature = secret[:-64], secret[-64:]
+        if not secret.isascii() or not hmac.compare_digest(self._sign("fetch", project, fingerprint, terms), signature):
             return False
-        return int(until, 16) >= self._clock_s()
+        until, _, tenant = terms.partition("-")
+        return int(until, 16) >= self._clock_s() and (not tenant or may_use(tenant))
 
     def _sign(self, *parts: str) -> str:
         key = next(path for name in _KEYS if (path := self._directory / name).exists()).read_bytes()

@@ -82,6 +82,12 @@ def certificates(db: Reader, fingerprint_prefix: str = "") -> list[CertificateRo
     ]
 
 
+def may_use(db: Reader, project: str, fingerprint: str) -> bool:
+    """Return whether a client's certificate is trusted with a project."""
+    found = (row for row in certificates(db, fingerprint) if row.type == "client")
+    return any(not row.restricted or project in row.projects for row in found)
+
+
 def is_server(db: Reader, fingerprint: str, name: str) -> bool:
     """Return whether this is the certificate of a server with this name."""
     found = "SELECT COUNT(*) FROM certificates WHERE fingerprint = ? AND type = 2 AND name = ?"

@@ -421,3 +421,12 @@ async def test_a_backup_goes_when_it_has_expired(machine: Machine) -> None:
     await machine.volumes.schedule.tick()
     assert [one.name for one in machine.instances.backups.all_of("default", "c1")] == ["new"]
     assert [file.name for file in machine.server.directory.glob("backups/custom/*/*")] == ["new"]
+
+
+async def test_an_optimized_backup_of_a_full_disk_says_what_to_do(machine: Machine, monkeypatch: Any) -> None:
+    def full(*_: object) -> None:
+        raise OSError(122, "Disk quota exceeded")
+
+    monkeypatch.setattr("incus_actors.services.instances.backups.backups.write_plain", full)
+    with pytest.raises(ApiError, match=r"Disk quota exceeded\. Make room there"):
+        await export(machine, optimized_storage=True)

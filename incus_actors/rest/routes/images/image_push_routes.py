@@ -38,7 +38,8 @@ def _service(request: web.Request) -> ImageService:
 
 async def post_secret(request: web.Request) -> web.StreamResponse:
     """Make a secret with which another server can fetch this image for a while."""
-    return begin(request, _service(request).requests.secret(project_of(request), request.match_info["fingerprint"]))
+    fingerprint = request.match_info["fingerprint"]
+    return begin(request, _service(request).requests.secret(project_of(request), fingerprint, caller(request)))
 
 
 async def push_image(request: web.Request) -> web.StreamResponse:

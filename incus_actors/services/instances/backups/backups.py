@@ -20,7 +20,7 @@ from incus_actors.drivers.images.metadata import write_plain
 from incus_actors.drivers.rootfs import IDS, RootfsOwners
 from incus_actors.drivers.storage.pool_threads import on_pool
 from incus_actors.drivers.storage.specs import NOTES
-from incus_actors.errors import ConflictError, NotFoundError
+from incus_actors.errors import BadRequestError, ConflictError, NotFoundError
 from incus_actors.model.caller import Caller
 from incus_actors.model.instances import InstanceBackup, InstanceBackupsPost
 from incus_actors.model.volumes import BackupsPost
@@ -151,7 +151,13 @@ class InstanceBackupService:
         found = await self._described(record, row, root, alone=wish.volume_only)
         text = await asyncio.to_thread(dump, found)
         if wish.optimized_storage:  # such a stream has the volume as it is
-            await on_pool(write_plain, root / NOTES, text)
+            try:
+                await on_pool(write_plain, root / NOTES, text)
+            except OSError as error:
+                raise BadRequestError(
+                    f"{CREATE}An optimized backup writes {NOTES} into the root disk: {error.strerror}."
+                    " Make room there, or export without --optimized-storage"
+                ) from error
         snapshots = tuple(snapshot["name"] for snapshot in found.get("snapshots", ()))
         return Contents(
             row,

@@ -59,7 +59,7 @@ class Within(Struct, frozen=True):
 
 
 def no_mounts() -> tuple[str, ...]:
-    """Return the option that keeps tar and rsync out of what is mounted in a tree. Confined they see no such mounts, and need none: it would
+    """Return the option that keeps cp, tar and rsync out of what is mounted in a tree. Confined they see no such mounts, and need none: it would
     keep them out of subvolumes of btrfs, too."""
     return () if os.geteuid() == 0 else ("--one-file-system",)
 

@@ -143,7 +143,7 @@ class DirStorage(PathStorage):
 
     async def clone_tree(self, source: Path, target: Path, *, readonly: bool = False) -> None:
         """Copy every file; blocks are shared where the file system can."""
-        options = ("--archive", "--sparse=always", "--reflink=auto", "--one-file-system", "--no-target-directory")
+        options = ("--archive", "--sparse=always", "--reflink=auto", *commands.no_mounts(), "--no-target-directory")
         await on_pool(target.mkdir, mode=0o700)  # cp gives it the owner and mode of the source
         within = commands.Within(live=(source,), writes=(target,))
         await commands.run("cp", *options, "--", str(source), str(target), timeout_s=24 * 3600, within=within)

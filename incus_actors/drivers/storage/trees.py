@@ -15,7 +15,8 @@ from pathlib import Path
 
 from incus_actors.drivers.base import DriverError
 from incus_actors.drivers.commands import CommandError, run
-from incus_actors.drivers.storage.pool_threads import listed
+from incus_actors.drivers.storage import mounts
+from incus_actors.drivers.storage.pool_threads import listed, on_pool
 
 INCOMING, DELETING, SENDING = ".incoming-", ".deleting-", ".sending-"
 UNFINISHED = (INCOMING, DELETING, SENDING)
@@ -40,9 +41,19 @@ async def move(path: Path, target: Path) -> None:
 async def remove_tree(path: Path) -> None:
     """Remove without following links or crossing mounts. Idempotent. Raises DriverError."""
     try:
-        await run("rm", "-rf", "--one-file-system", "--", str(path), timeout_s=3600)
+        try:
+            await run("rm", "-rf", "--one-file-system", "--", str(path), timeout_s=3600)
+        except CommandError:
+            if await on_pool(_has_mounts, path):
+                raise
+            await run("rm", "-rf", "--", str(path), timeout_s=3600)  # it takes subvolumes of btrfs for mounts
     except CommandError as error:
         raise DriverError(f"Failed to remove {path}: {error.stderr.strip()}") from error
+
+
+def _has_mounts(path: Path) -> bool:
+    real = path.parent.resolve() / path.name
+    return any(mount.point.is_relative_to(real) for mount in mounts.mounts())
 
 
 async def empty_tree(path: Path) -> None:

@@ -19,6 +19,7 @@ from incus_actors.drivers.storage.base import ROUND
 from incus_actors.drivers.storage.btrfs import calls as kernel
 from incus_actors.drivers.storage.btrfs import capture, nested, streams
 from incus_actors.drivers.storage.btrfs.driver import BtrfsStorage
+from incus_actors.drivers.storage.dir import DirStorage
 from incus_actors.drivers.storage.generations import Subject
 from incus_actors.drivers.storage.specs import PoolSpec, VolumeSpec
 from incus_actors.drivers.storage.tar_changes import changes_of
@@ -267,3 +268,11 @@ async def test_their_files_change_owners_with_the_others(driver, volume):
     await run_helper("rootfs_helper", ["shift"], [("path", str(path)), *ids.items()])
     assert {one.lstat().st_uid for one in path.rglob("*")} == {100000, 100007}
     assert kernel.about(path / "fixed").read_only
+
+
+async def test_a_dir_pool_on_btrfs_copies_and_removes_them(driver: BtrfsStorage, volume: VolumeSpec) -> None:
+    source, plain = driver.volume_path(volume), DirStorage(Path("/nonexistent"))
+    await plain.clone_tree(source / "lib", source / "copy")
+    assert (source / "copy/layer/file").read_bytes() == b"lib/layer"
+    await plain.drop_tree(source / "lib")
+    assert not (source / "lib").exists()

@@ -35,7 +35,7 @@ def test_what_has_come_whole_is_synced_before_it_is_confirmed(monkeypatch: pytes
     done: list[object] = []
     about = lambda path: SimpleNamespace(read_only=path.name == "whole", received_uuid=path.name == "whole")  # noqa: E731
     monkeypatch.setattr(btrfs, "kernel", SimpleNamespace(about=about, settle=lambda _path: done.append("synced")))
-    monkeypatch.setattr(btrfs, "_remove", lambda _directory, names: done.append(names))
+    monkeypatch.setattr(btrfs.capture, "remove", lambda _directory, names: done.append(names))
     assert btrfs._settled(Path("replicas"), ["whole", "half"]) == {"whole"}
     assert done == [{"half"}, "synced"]
 
@@ -146,7 +146,7 @@ SEEN_BY: list[tuple[Broken, Callable[..., Any]]] = [
         chains.test_two_copies_always_have_a_generation_in_common,
     ),
     (
-        broken("R4", "a half one stays", 0, (SETTLED, "_remove(directory, set(names) - whole)", "pass")),
+        broken("R4", "a half one stays", 0, (SETTLED, "capture.remove(directory, set(names) - whole)", "pass")),
         test_what_has_come_whole_is_synced_before_it_is_confirmed,
     ),
     (

@@ -226,6 +226,7 @@ class Host(Struct, dict=True):
     protection: Callable[[], Mapping[int, Mapping[str, str]]] = dict
     on_started: Callable[[InstanceRecord], None] = lambda _record: None  #: told of every instance that begins to run
     dhcp_leases: Callable[[str], Sequence[Lease]] = lambda _network: ()  #: that this member has given out on a network
+    station_of: Callable[[str, str], Awaitable[str]] | None = None  #: see NetworkDriver
     pins: ImagePins = field(default_factory=ImagePins)
     launches: Launches = field(default_factory=Launches)
     packing: PackingTurns = field(default_factory=PackingTurns)

@@ -159,4 +159,5 @@ def build_host(shared: Shared) -> Host:
         images=shared.drivers.images,
         lifecycle=shared.events.lifecycle,
         dhcp_leases=shared.networks.leases,
+        station_of=shared.networks.station_of,
     )

@@ -220,7 +220,7 @@ class InstanceActor(Actor):
     async def _start_now(self, record: InstanceRecord, caller: Caller | None, action: str) -> None:
         await nics.check_start(self._host, record)
         if record.last_used_at is None:  # later its address is kept for it
-            nics.check_leased(self._host, None, record)
+            await nics.check_leased(self._host, None, record)
         record = await nics.with_volatile(self._host, self.context.system, record)
         record = await self._with_ids(record)
         await nics.networks_ready(self._host, self.context.system, record)

@@ -175,7 +175,7 @@ async def check_change(host: Host, before: InstanceRecord, after: InstanceRecord
         host, after, {name: "update" if name in old else "add" for name in changed}, had=had
     )
     if before.node_id == after.node_id:
-        check_leased(host, before, after)
+        await check_leased(host, before, after)
     return guards
 
 
@@ -239,9 +239,9 @@ def _with_hwaddrs(record: InstanceRecord) -> Devices:
     }
 
 
-def check_leased(host: Host, before: InstanceRecord | None, after: InstanceRecord) -> None:
-    """Raise BadRequestError if a restricted project's instance would be given an address that DHCP has given to another one, which
-    would lose it. `before`: None if this is its first start."""
+async def check_leased(host: Host, before: InstanceRecord | None, after: InstanceRecord) -> None:
+    """Raise BadRequestError if a restricted project's instance would be given an address that DHCP has given to another one, or
+    that another has by himself: he would lose it. `before`: None if this is its first start."""
     project = projects.project(host.database(), after.project)
     if project is None or not restricted(project.config):
         return
@@ -252,12 +252,19 @@ def check_leased(host: Host, before: InstanceRecord | None, after: InstanceRecor
         if bridge is None or nic == old.get(name) or not asked - {"none"}:
             continue
         own = (nic.get("hwaddr") or after.expanded_config.get(f"volatile.{name}.hwaddr", "")).lower()
-        for lease in host.dhcp_leases(bridge.name):
-            if nic_conflicts.canonical(lease.address) in asked and _is_anothers(lease, after.name, own, bridge):
-                raise BadRequestError(
-                    f'Failed {"update" if old else "start"} validation for device "{name}":'
-                    f' IP address "{lease.address}" is in use by another instance'
-                )
+        taken = [
+            lease.address
+            for lease in host.dhcp_leases(bridge.name)
+            if nic_conflicts.canonical(lease.address) in asked and _is_anothers(lease, after.name, own, bridge)
+        ]
+        address = nic.get("ipv4.address") or "none"
+        if address != "none" and host.station_of and await host.station_of(bridge.name, address) not in ("", own):
+            taken.append(address)
+        if taken:
+            raise BadRequestError(
+                f'Failed {"update" if old else "start"} validation for device "{name}":'
+                f' IP address "{taken[0]}" is in use by another instance'
+            )
 
 
 def _is_anothers(lease: Lease, name: str, hwaddr: str, bridge: NetworkFacts) -> bool:

@@ -84,6 +84,7 @@ class LxcMachine(Struct, frozen=True):
     post_stop_hook: Path
     group: str = ""  #: its control group, if that is under a lease
     device_rules: tuple[str, ...] = ()  #: what its control group may use besides the usual, as "c 1:5 rwm"
+    delegating: tuple[Path, ...] = ()  #: what it must write to make control groups with limits of its own
 
 
 def container_group(parent: str, spec: InstanceSpec) -> str:
@@ -211,6 +212,11 @@ def lxc_config(spec: InstanceSpec, facts: LxcMachine) -> list[tuple[str, str]]:
         ("lxc.cgroup.dir.monitor", monitor_group(facts.cgroup_parent, spec)),
         ("lxc.cgroup.dir.monitor.pivot", f"{facts.cgroup_parent}/pivot"),
     ]
+    if facts.delegating and is_held_close(spec):
+        closing = shlex.join(
+            ["chmod", "g-w", *map(str, facts.delegating)]
+        )  # liblxc has given them to root's group inside
+        items.append(("lxc.hook.start-host", f"/bin/sh -c {shlex.quote(closing)}"))
     items += _privileges(spec, facts)
     items += _limits(spec, facts)
     for key, value in sorted(spec.config.items()):
@@ -223,10 +229,16 @@ def lxc_config(spec: InstanceSpec, facts: LxcMachine) -> list[tuple[str, str]]:
     return items + _network(spec) + parse_raw(spec.config.get("raw.lxc", ""))
 
 
+def is_held_close(spec: InstanceSpec) -> bool:
+    """Return whether root of an instance is kept from what makes the kernel wait for him. With a limit of his own, a write of his takes days, and
+    every sync of the pool waits for it."""
+    return spec.restricted and not is_true(spec.config.get("security.nesting"))
+
+
 def has_fuse(spec: InstanceSpec) -> bool:
     """Return whether an instance may have file systems of its own making. Who answers for one decides how long the kernel waits for memory or
     a file, and with which of its locks: those are everybody's (docs/security.md)."""
-    return not spec.restricted or is_true(spec.config.get("security.nesting"))
+    return not is_held_close(spec)
 
 
 def process_limits(config: Config) -> list[tuple[str, str]]:

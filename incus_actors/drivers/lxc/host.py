@@ -224,8 +224,15 @@ class LxcHost:
             group=self.group(spec),
             seccomp_file=spec.instance_dir / "seccomp",
             post_stop_hook=spec.instance_dir / "post-stop",
+            delegating=self._delegating(self.group(spec)),
             device_rules=tuple(lxc_nodes.rules(spec)),
         )
+
+    def _delegating(self, group: str) -> tuple[Path, ...]:
+        """Groups without controllers stay its own: systemd needs those."""
+        v1 = {root / group for name, root in self.layout.v1.items() if name != "systemd"}
+        v2 = () if self.layout.v2 is None else (self.layout.v2 / group / "cgroup.subtree_control",)
+        return (*sorted(v1), *v2)
 
     async def permit(self, running: RunningContainer, spec: InstanceSpec, extension: Path | None) -> None:
         """Let a running container's group use the device nodes of `spec`, and no others of before. Raises DriverError."""

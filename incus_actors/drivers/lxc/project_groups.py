@@ -55,9 +55,12 @@ class ProjectGroups:
         page = os.sysconf("SC_PAGESIZE")
         wanted = -(-spec.project_memory_bytes // page) * page
         if cgroups.counters(self._layout, group).memory_limit_bytes != wanted:
-            none = "-1" if "memory" in self._layout.v1 else "max"
+            first = "memory" in self._layout.v1  # that version counts buffers of sockets apart
+            names = ("memory.kmem.tcp.limit_in_bytes", name) if first else (name,)
             try:
-                await cgroups.write_limits(self._layout, group, {name: str(wanted) if wanted else none})
+                await cgroups.write_limits(
+                    self._layout, group, dict.fromkeys(names, str(wanted or (-1 if first else "max")))
+                )
             except DriverError as error:
                 raise DriverError(
                     f'The instances of project "{spec.project}" hold more memory here than its limits.memory allows',

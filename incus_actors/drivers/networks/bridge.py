@@ -228,6 +228,10 @@ class NetworkDriver:
         """Return the leases that were given out here."""
         return dnsmasq.read_leases(self.directory_of(name))
 
+    async def station_of(self, name: str, address: str) -> str:
+        """Return the MAC address of who has said within the last hour to have an IPv4 address here, and is no tenant; else "". Raises DriverError."""
+        return await nft.station_of(nft.table_name(self.digest, name), address)
+
     async def close(self) -> None:
         """Let go; networks and dnsmasq go on."""
         await self.helper.close()

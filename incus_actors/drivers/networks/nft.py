@@ -6,6 +6,7 @@ never touch another table.
 
 from __future__ import annotations
 
+import re
 import tempfile
 import zlib
 from collections.abc import Iterable, Mapping, Sequence
@@ -16,7 +17,7 @@ from incus_actors import lazy
 from incus_actors.domain.networks.acls import Acl
 from incus_actors.domain.networks.forwards import Lead
 from incus_actors.drivers.base import DriverError
-from incus_actors.drivers.commands import run
+from incus_actors.drivers.commands import CommandError, run
 from incus_actors.model.config_values import is_true
 from incus_actors.model.network_values import Network, address_of, parse_address, subnet_of
 
@@ -130,6 +131,20 @@ def stations(table: str) -> str:
         "}",
     ]
     return "\n".join(lines) + "\n"
+
+
+async def station_of(table: str, address: str) -> str:
+    """Return the MAC address that `stations` knows for an IPv4 address, "" if none. Raises DriverError."""
+    try:
+        found = await run(
+            "nft", "get", "element", "bridge", stations_table(table), "stations", f"{{ {int(parse_address(address))} }}"
+        )
+    except CommandError as error:
+        if "No such file" in error.stderr:
+            return ""
+        raise
+    match = re.search(r": 0x([0-9a-f]{1,12}) }", found)
+    return "" if match is None else int(match[1], 16).to_bytes(6, "big").hex(":")
 
 
 def of_project(project: str) -> str:

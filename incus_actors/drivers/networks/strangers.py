@@ -47,6 +47,8 @@ def no_neighbour(hwaddr: str, addresses: str) -> list[str]:
         f"udp dport 67 {_DHCP_KIND} != 0x0106 drop",
         "udp dport 67 ip frag-off & 0x3fff != 0 drop",  # no rule sees what is in a later fragment
         f"icmpv6 type nd-neighbor-advert @th,152,16 0xfffe @th,128,64 != {own} drop",
+        # Who probes for an address makes its owner give it up, if he is probing, too
+        f"ip6 saddr :: icmpv6 type nd-neighbor-solicit @th,152,16 0xfffe @th,128,64 != {own} drop",
         f"ether type arp meta mark set {nft.STRANGER}",
     ]
     bridge = map(parse_address, items(addresses) if addresses != "none" else ())

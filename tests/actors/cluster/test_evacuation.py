@@ -138,6 +138,7 @@ class Cluster:
 
     async def launch(self, number: int, name: str, *, start: bool = True, **config: str) -> None:
         machine = self.members[number]
+        await machine.host.consensus().read_barrier()  # as the front door does: the image came through another member
         await machine.create(name, config={key.replace("__", "."): value for key, value in config.items()}, start=start)
 
 

@@ -221,6 +221,9 @@ async def test_a_restricted_project_takes_no_address_that_others_were_given(nics
     for address in ("fd42::7", "fd42:0::8"):  # DHCPv6 tells a DUID, with a MAC address or without, and the name of some
         with pytest.raises(ApiError, match=r'IP address "fd42::[78]" is in use by another instance'):
             await give(**{"ipv6.address": address})
+    machine.host.station_of = lambda _network, address: asyncio.sleep(0, mac if address == "10.0.0.6" else "")
+    with pytest.raises(ApiError, match=r'IP address "10\.0\.0\.6" is in use by another instance'):  # without DHCP
+        await give(**{"ipv4.address": "10.0.0.6"})
     await give(**{"ipv6.address": "fd42::9"})
     for address in ("10.0.0.8", "10.0.0.7"):  # free, or perhaps its own: who has that isn't known
         await give(**{"ipv4.address": address})

@@ -16,6 +16,7 @@ from incus_actors.drivers.base import DriverError, InstanceSpec
 from incus_actors.drivers.lxc import nics as lxc_nics
 from incus_actors.drivers.lxc.config import host_interface
 from incus_actors.drivers.lxc.driver import LxcDriver
+from incus_actors.drivers.networks import nft
 
 pytestmark = [pytest.mark.real, needs_network]
 
@@ -288,6 +289,10 @@ async def test_neighbours_of_a_tenant_get_no_addresses_from_it(lxc_machine: Mach
     end = host_interface(running, "eth0")
     assert f'iifname "{end}" udp sport {{ 67, 547 }} drop' in tables()
     assert f'iifname "{end}" udp dport 67 @th,288,48 != ' in tables()
+    assert "ip6 saddr :: icmpv6 type nd-neighbor-solicit @th," in tables(), "it probes for no neighbour's address"
+    await nft.load(nft.stations("t") + "add element bridge t/stations stations { 0x0a000005 : 0x00666a000001 }")
+    assert [await nft.station_of("t", f"10.0.0.{last}") for last in (5, 6)] == ["00:66:6a:00:00:01", ""]
+    await nft.remove("bridge", nft.stations_table("t"))
     assert "meta mark set numgen random" in tables(), "its connections count for its project"
     await sh(lxc_machine, spec, "ip addr add 10.99.0.5/24 dev eth0 && ping -c1 -W2 10.99.0.1")
     lies = "ip link set eth0 down; ip link set eth0 address 10:66:6a:00:00:02 up; ping -c1 -W1 10.99.0.1"

@@ -234,6 +234,8 @@ async def test_memory_that_outlives_its_container_counts_for_the_project(lxc_mac
         spec = replace(spec, project_memory_bytes=96 << 20)
         await driver.start(spec)
         assert (await lxc_machine.run(spec, *fill))[0] == 0, "the limit follows the project's"
+    for tcp in Path("/sys/fs/cgroup/memory", driver._host.parent).glob("p-default/*.tcp.limit_in_bytes"):  # type: ignore[attr-defined]
+        assert int(tcp.read_text()) == 96 << 20
     await driver.close()
     assert await driver.recover([earlier, spec]) == [earlier, spec]
     await driver.stop(spec, force=True)
@@ -244,3 +246,17 @@ async def test_memory_that_outlives_its_container_counts_for_the_project(lxc_mac
     await driver.stop(earlier, force=True)
     await driver.delete(earlier)
     assert groups_naming(driver._host.parent) == []  # type: ignore[attr-defined]
+
+
+@pytest.mark.parametrize("nesting", ["false", "true"])
+async def test_a_tenant_makes_no_limits_of_its_own(lxc_machine: Machine, nesting: str) -> None:
+    """A write that he slows down holds up every sync of the pool, and so everybody's copies."""
+    spec = replace(await lxc_machine.create("g1-close", security_nesting=nesting), restricted=True)
+    await lxc_machine.driver.start(spec)
+    tries = """cd /sys/fs/cgroup
+        for one in blkio memory freezer systemd; do mkdir $one/x && echo $one; done
+        for one in . unified; do [ -f $one/cgroup.procs ] && (: >>$one/cgroup.subtree_control) && echo v2; done"""
+    made = set((await lxc_machine.run(spec, "sh", "-c", tries))[1].decode().split())
+    layout = cgroups.detect()
+    wanted = {"systemd", "blkio", "memory", "freezer"} if nesting == "true" else {"systemd"}
+    assert made == wanted & set(layout.v1) | ({"v2"} if layout.v2 and nesting == "true" else set())

@@ -154,7 +154,7 @@ class Filter:
     """What ?filter= lets through. Clauses count from left to right, `and` binds no tighter than `or`. Raises BadRequestError, MemberError."""
 
     def __init__(self, text: str | None) -> None:
-        self._clauses = [(clause, _matcher(clause.value)) for clause in parse_filter(text or "")]
+        self._clauses = [(clause, _matcher(clause.value)) for clause in parse_filter(text)] if text else []
         self._left_s = CPU_S_MAX
 
     def keep(self, objects: Sequence[T]) -> Sequence[T]:

@@ -58,6 +58,7 @@ from incus_actors.state.queries import instance_snapshots as snapshot_queries
 from incus_actors.state.queries import instances as queries
 from incus_actors.state.queries import leases
 from incus_actors.state.queries import volumes as volume_queries
+from incus_actors.state.queries.cluster import has_instances
 from incus_actors.state.queries.instance_snapshots import InstanceSnapshotRow
 from incus_actors.state.queries.instances import InstanceLocation, InstanceRecord
 from incus_actors.state.reader import Reader
@@ -119,6 +120,8 @@ class InstanceService:
         With `full`, InstanceFull. Other members that don't answer within a second have status Error (B.8). `turn` is awaited between the
         portions of a long list.
         """
+        if not has_instances(self._host.database()):
+            return []
         with self._host.database().snapshot() as snapshot:
             records, snapshots = list[InstanceRecord](), dict[int, list[InstanceSnapshotRow]]()
             for portion, whole in queries.portions(snapshot, projects):
@@ -130,7 +133,7 @@ class InstanceService:
                     await turn()
                     for instance_id, rows in snapshot_queries.by_ids(snapshot, ids).items():
                         snapshots.setdefault(instance_id, []).extend(rows)
-            backups = volume_queries.instance_backups(snapshot) if full and records else {}
+            backups = volume_queries.instance_backups(snapshot) if full else {}
         by_member: dict[int, list[InstanceRecord]] = {}
         for record in records:
             by_member.setdefault(record.node_id, []).append(record)

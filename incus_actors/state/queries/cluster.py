@@ -54,6 +54,11 @@ class ClusterSettings(Struct, frozen=True):
     join_token_expiry: str = "3H"  # noqa: S105 - a duration
 
 
+def has_instances(db: Reader) -> bool:
+    """Return whether any member has an instance."""
+    return db.scalar("SELECT 1 FROM instances") is not None
+
+
 def members(db: Reader, *, pending: bool = False) -> list[MemberFacts]:
     """Return all members in order of id; those that are still joining only if `pending`."""
     where = "" if pending else " WHERE n.state <> 1"

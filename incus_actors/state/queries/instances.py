@@ -151,8 +151,6 @@ def portions(db: Reader, projects: Collection[str] | None) -> list[tuple[list[in
     """Return the ids of the instances of these projects (None: all), in order of project and name: as many together as `by_ids` reads
     within some milliseconds, and whether as whole ones. A large profile that very many have would fill the memory: those are read as by
     `all_of`."""
-    if db.scalar("SELECT 1 FROM instances") is None:
-        return []
     where = "" if projects is None else f" WHERE p.name IN ({', '.join('?' * len(projects))})"
     of_profiles = "FROM instances_profiles u JOIN sizes s ON s.profile_id = u.profile_id WHERE u.instance_id = i.id"
     rows = db.query(

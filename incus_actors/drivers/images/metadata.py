@@ -98,7 +98,9 @@ def template_names(volume: Path) -> list[str]:
         entries = list(os.scandir(_templates(volume)))
     except FileNotFoundError:
         return []
-    return sorted(e.name for e in entries if e.is_file(follow_symlinks=False) and not e.name.startswith("."))
+    return sorted(
+        e.name for e in entries if e.is_file(follow_symlinks=False) and e.name.isprintable() and e.name[0] != "."
+    )
 
 
 def read_template(volume: Path, name: str) -> bytes:
@@ -117,12 +119,15 @@ def write_template(volume: Path, name: str, content: bytes) -> None:
     if not path.exists() and len(template_names(volume)) >= TEMPLATES_MAX:
         raise BadRequestError(f"An instance may have {TEMPLATES_MAX} templates at most")
     path.parent.mkdir(mode=0o711, exist_ok=True)
-    write_plain(path, content)
+    try:
+        write_plain(path, content)
+    except OSError as error:  # an image may have a directory there
+        raise BadRequestError(f'Template "{name}" can\'t be written: {error.strerror}') from error
 
 
 def delete_template(volume: Path, name: str) -> None:
     """Remove one. Raises NotFoundError, MemberError."""
     try:
         _template(volume, name).unlink()
-    except FileNotFoundError as error:
+    except (FileNotFoundError, IsADirectoryError) as error:
         raise NotFoundError(f'Template "{name}" not found') from error

@@ -115,11 +115,8 @@ class InstanceService:
     async def list_instances(
         self, projects: Collection[str] | None, *, full: bool, turn: Callable[[], Awaitable[None]] = let_others
     ) -> list[Instance]:
-        """Return the instances of these projects (None: all) with their present status from every member.
-
-        With `full`, InstanceFull. Other members that don't answer within a second have status Error (B.8). `turn` is awaited between the
-        portions of a long list.
-        """
+        """Return the instances of these projects (None: all) with their present status from every member; with `full`, InstanceFull.
+        Other members that don't answer within a second have status Error (B.8). `turn` is awaited between the portions of a long list."""
         if not has_instances(self._host.database()):
             return []
         with self._host.database().snapshot() as snapshot:
@@ -141,9 +138,9 @@ class InstanceService:
         states = {instance_id: state for answer in answers for instance_id, state in answer.items()}
         found = [show_in_list(record, states.get(record.id), snapshots.get(record.id), full=full) for record in records]
         protection = self._host.protection()
-        for record, one in zip(records, found, strict=True) if protection else ():
-            one.expanded_config = {**(one.expanded_config or {}), **protection.get(record.id, {})}
         for record, one in zip(records, found, strict=True):
+            if protection:
+                one.expanded_config = {**(one.expanded_config or {}), **protection.get(record.id, {})}
             if isinstance(one, InstanceFull) and record.id in backups and record.id in states:
                 one.backups = [shown_backup(row) for row in backups[record.id]]
         return found

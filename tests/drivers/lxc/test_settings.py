@@ -16,6 +16,7 @@ from msgspec.structs import replace
 from incus_actors.drivers import cgroups, processes
 from incus_actors.drivers.base import (
     DriverError,
+    ExecRequest,
     IdMapEntry,
     InstanceBusyError,
     InstanceSpec,
@@ -260,3 +261,16 @@ async def test_a_tenant_makes_no_limits_of_its_own(lxc_machine: Machine, nesting
     layout = cgroups.detect()
     wanted = {"systemd", "blkio", "memory", "freezer"} if nesting == "true" else {"systemd"}
     assert made == wanted & set(layout.v1) | ({"v2"} if layout.v2 and nesting == "true" else set())
+
+
+async def test_a_tenant_pays_for_the_input_that_a_command_keeps(lxc_machine: Machine) -> None:
+    spec = replace(await lxc_machine.create("g1-input", limits_memory="64MiB"), restricted=True)
+    await lxc_machine.driver.start(spec)
+    assert await lxc_machine.run(spec, "wc", "-c", stdin=bytes(60_000)) == (0, b"60000\n", b"")
+    session = await lxc_machine.driver.exec(spec, ExecRequest(("/bin/sleep", "60")))
+    session.stdin.write(bytes(1 << 20))
+    writers = cgroups.detect().directory("memory", f"{lxc_machine.driver._host.parent}/f-g1-input")  # type: ignore[attr-defined]
+    assert writers is not None
+    await until(lambda: bool((writers / "cgroup.procs").read_text()))
+    await session.close()
+    assert not (writers / "cgroup.procs").read_text()

@@ -26,6 +26,7 @@ if TYPE_CHECKING:
     from incus_actors.services.instances.access import AccessService
 
 _LINK_BYTES_MAX = 4096
+_FIRST_S, _LAST_S = -30610224000, 253402300799  #: the years 1000 to 9999; a file can have any time
 _PREFIXES = ("X-Incus-", "X-LXD-")  #: of headers; pylxd knows only the second
 _KINDS = ("file", "directory", "symlink")
 
@@ -85,7 +86,9 @@ def _path(request: web.Request) -> str:
 
 def _headers(info: FileInfo) -> dict[str, str]:
     # Go's way to write a time
-    modified = datetime.fromtimestamp(info.modified, UTC).strftime("%Y-%m-%d %H:%M:%S +0000 UTC")
+    modified = datetime.fromtimestamp(min(max(info.modified, _FIRST_S), _LAST_S), UTC).strftime(
+        "%Y-%m-%d %H:%M:%S +0000 UTC"
+    )
     facts = {"uid": info.uid, "gid": info.gid, "mode": f"{info.mode:04o}", "modified": modified, "type": info.kind}
     return {f"{prefix}{name}": str(value) for prefix in _PREFIXES for name, value in facts.items()}
 

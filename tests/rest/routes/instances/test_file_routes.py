@@ -3,9 +3,13 @@
 from __future__ import annotations
 
 import os
+from types import SimpleNamespace
+from typing import Any
 
 import pytest
 from instance_kit import machines, served
+
+from incus_actors.rest.routes.instances import file_routes
 
 pytestmark = pytest.mark.skipif(os.geteuid() != 0, reason="unpacks images with owners: run as root")
 URL = "/1.0/instances/c1/files"
@@ -83,3 +87,9 @@ async def test_bad_requests_are_told_and_change_nothing(api, method, query, head
 async def test_sftp_needs_an_upgrade(api):
     assert await api("GET", "/1.0/instances/c1/sftp") == (400, "Missing or invalid upgrade header")
     assert (await api("GET", "/1.0/instances/nope/sftp"))[0] == 404
+
+
+def test_a_file_may_have_any_time() -> None:
+    for seconds, year in ((1 << 62, "9999"), (-(1 << 62), "1000")):
+        info: Any = SimpleNamespace(modified=seconds, uid=0, gid=0, mode=0o644, kind="file")
+        assert file_routes._headers(info)["X-Incus-modified"].startswith(year)

@@ -12,12 +12,10 @@ import os
 import signal as signals
 from collections.abc import Iterable, Sequence
 from functools import partial
-from pathlib import Path
 from typing import IO, Final, Self, cast
 
 from incus_actors.drivers.base import ExecError, ExecRequest
-from incus_actors.drivers.child import Child, Conversation, Field
-from incus_actors.drivers.commands import program
+from incus_actors.drivers.child import Conversation, Field
 from incus_actors.drivers.forks import Forks
 from incus_actors.tasks import spawn
 
@@ -101,7 +99,6 @@ class HelperExecSession:
 
     def __init__(self, talk: Conversation, pid: int, stdin: asyncio.StreamWriter, descriptors: Sequence[int]) -> None:
         self._talk = talk
-        self._relay: Child | None = None
         self.pid = pid
         self.stdin = stdin
         self._outputs = [_Output(descriptor) for descriptor in descriptors]
@@ -112,24 +109,13 @@ class HelperExecSession:
         spawn(self.follow(), name=f"exec {pid}")
 
     @classmethod
-    async def begin(
-        cls,
-        helper: Sequence[str] | Forks,
-        fields: Iterable[Field],
-        request: ExecRequest,
-        *,
-        charged: Path | None = None,
-    ) -> Self:
-        """Start the helper, of this command line or one that forks, and return once the command runs. `charged`: the file by which to enter the
-        control group that is to pay for its input. Raises ExecError."""
+    async def begin(cls, helper: Sequence[str] | Forks, fields: Iterable[Field], request: ExecRequest) -> Self:
+        """Start the helper, of this command line or one that forks, and return once the command runs. Raises ExecError."""
         pipes = [os.pipe() for _ in range(2 if request.interactive else 3)]
         theirs = [pipes[0][0], *(writing for _, writing in pipes[1:])]
         ours = [pipes[0][1], *(reading for reading, _ in pipes[1:])]
-        relay = None
         try:
             try:
-                if charged is not None and not request.interactive:  # a terminal keeps nothing
-                    relay, theirs[0] = _relay(theirs[0], charged)
                 errors = None if request.interactive else theirs[2]
                 begin = helper.begin if isinstance(helper, Forks) else partial(Conversation.begin, helper)
                 talk = await begin(stdin=theirs[0], stdout=theirs[1], stderr=errors)
@@ -138,12 +124,8 @@ class HelperExecSession:
             pid = await _started(talk, [*fields, *request_fields(request)], request)
         except BaseException:
             _close_all(ours)
-            if relay is not None:
-                await relay.end()
             raise
-        session = cls(talk, pid, await _writer(ours[0]), ours[1:])
-        session._relay = relay
-        return session
+        return cls(talk, pid, await _writer(ours[0]), ours[1:])
 
     async def follow(self) -> None:
         """Wait for the end of the command, then end the streams: what it wrote is in them. Run by `begin`."""
@@ -180,8 +162,6 @@ class HelperExecSession:
     async def close(self) -> None:
         """Kill the process if it still runs (the helper does, at our end of file) and free everything."""
         await self._talk.finish()
-        if self._relay is not None:
-            await self._relay.end()
         if self.stdin.transport.get_write_buffer_size():  # a helper that is left behind would never take it
             self.stdin.transport.abort()
         self.stdin.close()
@@ -189,22 +169,6 @@ class HelperExecSession:
             await self.stdin.wait_closed()
         for output in self._outputs:
             output.close()
-
-
-def _relay(source: int, group: Path) -> tuple[Child, int]:
-    """Return a program in a control group that copies what comes from `source`, which it takes over, and where that comes out. The kernel charges
-    a pipe's pages to who wrote them, and the reader can keep any number of them (splice). Raises OSError."""
-    reading, writing = os.pipe()
-    try:
-        script = 'echo $$ >"$0" && exec dd bs=64k status=none'  # newer versions of cat would pass our pages on
-        child = Child(program(("sh", "-c", script, str(group)), None), stdin=source, stdout=writing)
-    except BaseException:
-        os.close(reading)
-        raise
-    finally:
-        os.close(writing)
-    os.close(source)
-    return child, reading
 
 
 async def _started(talk: Conversation, fields: list[Field], request: ExecRequest) -> int:

@@ -278,7 +278,8 @@ class LxcDriver:
             raise BadRequestError("Instance is frozen")
         fields = [("name", spec.disk_name), ("path", str(self._host.lxc_path))]
         fields += [("limit", f"{name}={value}") for name, value in process_limits(running.spec.config)]
-        return await HelperExecSession.begin(self._forks, fields, request, charged=self._host.files_memory(spec))
+        fields += [("group", str(group))] if (group := self._host.files_memory(spec)) else []
+        return await HelperExecSession.begin(self._forks, fields, request)
 
     async def files(self, spec: InstanceSpec, command: Command, fields: Sequence[tuple[str, str]] = ()) -> FileHelper:
         """Return a helper that does `command` at the container's files, running or not. Raises DriverError."""

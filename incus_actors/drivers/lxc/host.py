@@ -250,8 +250,8 @@ class LxcHost:
                     raise DriverError(f"Failed to change {name} of {spec.name}: {error.strerror}") from error
 
     def files_memory(self, spec: InstanceSpec) -> Path | None:
-        """Return the file by which a helper at a container's files enters a group that has as much memory as the container: what it writes
-        into a tmpfs there is charged to the writer. None if that isn't in a restricted project, or has no limit. Raises DriverError."""
+        """Return the file by which a helper at a container's files, or of a command, enters a group that has as much memory as the container: what it writes
+        into a tmpfs or a pipe there is charged to the writer. None if that isn't in a restricted project, or has no limit. Raises DriverError."""
         group = self._files_group(spec)
         directory = self.layout.directory("memory", group)
         limit = cgroups.counters(self.layout, self.group(spec)).memory_limit_bytes
@@ -296,7 +296,7 @@ class LxcHost:
         if not any(os.access(f"{root}/{group}", os.F_OK) for root in self.layout.roots() for group in groups):
             return
         for group in groups:
-            left = await cgroups.in_thread(cgroups.remove, self.layout, group, kill=kill)
+            left = await cgroups.in_thread(cgroups.remove, self.layout, group, kill=kill or group in of_files)
             if left:
                 raise DriverError(f"Control groups of {spec.name} could not be removed: {', '.join(left)}")
 

@@ -268,9 +268,9 @@ async def test_a_tenant_pays_for_the_input_that_a_command_keeps(lxc_machine: Mac
     await lxc_machine.driver.start(spec)
     assert await lxc_machine.run(spec, "wc", "-c", stdin=bytes(60_000)) == (0, b"60000\n", b"")
     session = await lxc_machine.driver.exec(spec, ExecRequest(("/bin/sleep", "60")))
-    session.stdin.write(bytes(1 << 20))
     writers = cgroups.detect().directory("memory", f"{lxc_machine.driver._host.parent}/f-g1-input")  # type: ignore[attr-defined]
     assert writers is not None
-    await until(lambda: bool((writers / "cgroup.procs").read_text()))
+    (writer,) = (writers / "cgroup.procs").read_text().split()
+    pipes = {link.readlink() for link in Path(f"/proc/{writer}/fd").iterdir()}
+    assert Path(f"/proc/{session.pid}/fd/0").readlink() in pipes  # type: ignore[attr-defined]
     await session.close()
-    assert not (writers / "cgroup.procs").read_text()

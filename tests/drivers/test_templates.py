@@ -154,3 +154,11 @@ async def test_references_that_say_little_are_fine(spec: InstanceSpec) -> None:
     (spec.volume_dir / "metadata.yaml").write_text(text)
     assert await apply_pending(spec, OWNER) == []
     assert (spec.rootfs / "etc/a").read_text() == (spec.rootfs / "etc/b").read_text()
+
+
+async def test_the_directory_of_templates_is_no_link(spec: InstanceSpec, tmp_path: Path) -> None:
+    (spec.volume_dir / "templates").rename(tmp_path / "of-the-host")
+    (spec.volume_dir / "templates").symlink_to(tmp_path / "of-the-host")
+    mark(spec.volume_dir, "create")
+    assert await apply_pending(spec, OWNER)
+    assert list((spec.rootfs / "etc").iterdir()) == []

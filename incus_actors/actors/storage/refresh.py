@@ -10,7 +10,7 @@ import contextlib
 
 from incus_actors.actors.storage.messages import RefreshVolume, UndoRefresh
 from incus_actors.drivers.storage import trees
-from incus_actors.drivers.storage.backup_trees import check_tree
+from incus_actors.drivers.storage.backup_trees import set_apart
 from incus_actors.drivers.storage.base import MOMENT, Nests, StorageDriver
 from incus_actors.drivers.storage.sizes import check_beside, own_size
 
@@ -21,9 +21,9 @@ async def refresh(driver: StorageDriver, wish: RefreshVolume) -> None:
     await driver.create_snapshot(volume, MOMENT)
     path = await driver.activate_volume(volume)
     for snapshot in (*wish.snapshots, ""):
-        async with driver.renewing(volume) if isinstance(driver, Nests) else contextlib.nullcontext():
-            await wish.bring(snapshot, path)
-            await check_tree(volume, path)
+        renewing = driver.renewing(volume) if isinstance(driver, Nests) else contextlib.nullcontext()
+        async with renewing, set_apart(volume, path) as tree:
+            await wish.bring(snapshot, tree)
         if volume.kind == "virtual-machine":
             await check_beside(path, volume.config)
         if volume.is_disk and (size := own_size(volume)):

@@ -6,12 +6,14 @@ used; must never follow a link, and leave none where the daemon itself reads or 
 
 from __future__ import annotations
 
+import contextlib
 import os
 import stat
-from collections.abc import Collection
+from collections.abc import AsyncIterator, Collection
 from pathlib import Path
 
 from incus_actors.drivers.base import DriverError
+from incus_actors.drivers.helpers.storage.subvolumes_helper import MARK
 from incus_actors.drivers.rootfs import MARKER as OWNERS
 from incus_actors.drivers.storage import trees
 from incus_actors.drivers.storage.base import DISK_FILE
@@ -19,6 +21,7 @@ from incus_actors.drivers.storage.pool_threads import on_pool
 from incus_actors.drivers.storage.specs import VolumeSpec
 from incus_actors.drivers.templates import MARKER as TRIGGER
 
+_APART = ".refreshing"
 _FILES = ("metadata.yaml", OWNERS, TRIGGER)
 #: The last two are the memory of a machine that was stopped with it; only a row of ours has anybody read them (drivers/qemu/memory.py).
 _FILES_OF_DISKS = (*_FILES, DISK_FILE, "qemu.nvram", "qemu.state", "qemu.state.json")
@@ -35,6 +38,37 @@ async def check_tree(volume: VolumeSpec, path: Path) -> None:
         await _drop_strange(path, ("templates", "tpm"), _FILES_OF_DISKS)
         if not await on_pool((path / DISK_FILE).exists):
             raise DriverError("There is no disk in what has come")
+
+
+@contextlib.asynccontextmanager
+async def set_apart(volume: VolumeSpec, path: Path) -> AsyncIterator[Path]:
+    """Give a directory with all that a volume has, for somebody else to change; it is checked, and put back, at the end. So the volume never holds what
+    is unchecked, whoever copies it meanwhile, and no user of the host gets at that, whatever mode the sender gives its top. After a failure the
+    volume is empty but for that directory: the caller goes back to a snapshot. Raises DriverError."""
+    if not (volume.kind == "container" or (volume.is_disk and await on_pool(path.is_dir))):
+        yield path
+        return
+    closed = path / _APART
+    await trees.remove_tree(closed)
+    await on_pool(_move_all, path, closed / "tree")
+    yield closed / "tree"
+    await check_tree(volume, closed / "tree")
+    await on_pool(_move_all, closed / "tree", path)
+    await check_tree(volume, path)
+
+
+def _move_all(source: Path, target: Path) -> None:
+    """Make what lacks of `target` for root alone, and move there what is in `source`. Raises DriverError."""
+    try:
+        names = [entry.name for entry in source.iterdir()]
+        for directory in (target.parent, target):
+            directory.mkdir(mode=0o700, exist_ok=True)
+        for name in names:
+            (source / name).rename(target / name)
+        with contextlib.suppress(OSError):  # most have none
+            os.setxattr(target, MARK, os.getxattr(source, MARK))
+    except OSError as error:
+        raise DriverError(f"Failed to set a volume apart for its refresh: {error.strerror}") from error
 
 
 async def _check_instance(path: Path) -> None:

@@ -8,7 +8,7 @@ from pathlib import Path
 import pytest
 
 from incus_actors.drivers.images import metadata
-from incus_actors.drivers.storage.backup_trees import check_tree
+from incus_actors.drivers.storage.backup_trees import check_tree, set_apart
 from incus_actors.drivers.storage.specs import PoolSpec, VolumeSpec
 from incus_actors.errors import BadRequestError, NotFoundError
 
@@ -28,3 +28,16 @@ async def test_strange_templates_go_or_are_refused(tmp_path: Path) -> None:
         metadata.write_template(tmp_path, "folder", b"")
     with pytest.raises(NotFoundError):
         metadata.delete_template(tmp_path, "folder")
+
+
+async def test_a_volume_never_holds_what_a_refresh_has_brought_unchecked(tmp_path: Path) -> None:
+    """A copy that was made meanwhile kept `templates` as a link, and its start read any file of the host."""
+    (tmp_path / "rootfs").mkdir()
+    (tmp_path / "rootfs/kept").touch()
+    async with set_apart(VolumeSpec(PoolSpec("p"), "c1"), tmp_path) as tree:
+        (tree / "templates").symlink_to("/etc")
+        (tree / "metadata.yaml").touch()
+        tree.chmod(0o755)
+        assert [(one.name, one.stat().st_mode & 0o777) for one in tmp_path.iterdir()] == [(".refreshing", 0o700)]
+    found = sorted(str(one.relative_to(tmp_path)) for one in tmp_path.rglob("*"))
+    assert found == ["metadata.yaml", "rootfs", "rootfs/kept"]

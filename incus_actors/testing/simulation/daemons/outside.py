@@ -83,7 +83,9 @@ def _replacements() -> dict[str, object]:
         "daemon.services.InstanceNotes": lambda *_: absent(started=lambda _record: None),
         "daemon.shared.ConsensusRuntime": _of_daemon(Daemon.runtime),
         "daemon.shared.Lanes": _of_daemon(Daemon.lanes),
-        "daemon.shared.NetworkDriver": lambda *_: absent(leases=None, availability=lambda: Availability(False)),
+        "daemon.shared.NetworkDriver": lambda *_: absent(
+            station_of=None, leases=None, availability=lambda: Availability(False)
+        ),
         "daemon.shared.NetworkHelper": absent,
         "daemon.shared.certificates": absent(load_or_create=lambda *_: None, SERVER=""),
         "daemon.shared.choose_drivers": _of_daemon(Daemon.drivers),

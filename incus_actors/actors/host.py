@@ -243,9 +243,10 @@ class Host(Struct, dict=True):
     def __post_init__(self) -> None:
         for driver in self.storage.values():
             if isinstance(driver, Nests):
-                driver.is_restricted = self._is_restricted
+                driver.is_restricted = self.is_restricted
 
-    def _is_restricted(self, project: str) -> bool:
+    def is_restricted(self, project: str) -> bool:
+        """Return whether a project is; not one that is gone."""
         found = project_of(self.database(), project)
         return found is not None and restricted(found.config)
 

@@ -145,9 +145,8 @@ def _text(spec: InstanceSpec, template: Mapping[str, object]) -> str:
     name = str(template.get("template", ""))
     if not name or "/" in name or name.startswith("."):
         raise UnsupportedTemplateError(f"bad template name {name!r}")
-    if (
-        spec.volume_dir / "templates"
-    ).is_symlink():  # no instance can make one there, but an older refresh has left some
+    # No instance can make a link there, but an older refresh has left some
+    if (spec.volume_dir / "templates").is_symlink():
         raise UnsupportedTemplateError("templates is a link")
     with os.fdopen(_open_plain(spec.volume_dir / "templates" / name), "rb") as file:
         return file.read(_TEMPLATE_BYTES_MAX).decode()

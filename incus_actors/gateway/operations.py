@@ -122,9 +122,8 @@ class Operation:
         self.caller = caller
         self.weight = 1 + len(_JSON.encode((self.resources, metadata))) // WEIGHED_BYTES
         self.sockets: SocketSet | None = None
-        self.open_to_others = (
-            False  #: somebody without a certificate reads or writes through it (daemon/lost_rights.py)
-        )
+        #: Somebody without a certificate reads or writes through it (daemon/lost_rights.py)
+        self.open_to_others = False
         self.status_code = PENDING
         self.err = ""
         self.created_ns = self.updated_ns = registry.clock_ns()

@@ -242,8 +242,7 @@ def _with_hwaddrs(record: InstanceRecord) -> Devices:
 async def check_leased(host: Host, before: InstanceRecord | None, after: InstanceRecord) -> None:
     """Raise BadRequestError if a restricted project's instance would be given an address that DHCP has given to another one, or
     that another has by himself: he would lose it. `before`: None if this is its first start."""
-    project = projects.project(host.database(), after.project)
-    if project is None or not restricted(project.config):
+    if not host.is_restricted(after.project):
         return
     networks, old = host.networks(after.project), {} if before is None else _nics(before)
     for name, nic in _nics(after).items():

@@ -137,9 +137,8 @@ def execute(control: int, module: object, fields: Fields) -> None:
         return
     try:
         limit(pid, limits)
-        if (
-            "group" in one
-        ):  # the kernel charges a pipe's pages to who writes them, and the command can keep any number (splice)
+        # The kernel charges a pipe's pages to who writes them, and the command can keep any number (splice)
+        if "group" in one:
             with open(one["group"], "wb", 0) as group:  # noqa: PTH123
                 group.write(b"0")
     except ProcessLookupError:  # it has been killed

@@ -213,9 +213,8 @@ def lxc_config(spec: InstanceSpec, facts: LxcMachine) -> list[tuple[str, str]]:
         ("lxc.cgroup.dir.monitor.pivot", f"{facts.cgroup_parent}/pivot"),
     ]
     if facts.delegating and is_held_close(spec):
-        closing = shlex.join(
-            ["chmod", "g-w", *map(str, facts.delegating)]
-        )  # liblxc has given them to root's group inside
+        # liblxc has given them to root's group inside
+        closing = shlex.join(["chmod", "g-w", *map(str, facts.delegating)])
         items.append(("lxc.hook.start-host", f"/bin/sh -c {shlex.quote(closing)}"))
     items += _privileges(spec, facts)
     items += _limits(spec, facts)

@@ -216,15 +216,16 @@ class LxcHost:
         idmapped_mounts = not spec.privileged and await self.owners.idmapped_mounts(spec.volume_dir)
         await self.projects.limit(spec)
         self.projects.make(spec)
+        group = self.group(spec)
         return LxcMachine(
             machine=self.machine(),
             idmap=() if spec.privileged else idmap.default_idmap(),
             idmapped_mounts=idmapped_mounts,
             cgroup_parent=self.parent,
-            group=self.group(spec),
+            group=group,
             seccomp_file=spec.instance_dir / "seccomp",
             post_stop_hook=spec.instance_dir / "post-stop",
-            delegating=self._delegating(self.group(spec)),
+            delegating=self._delegating(group),
             device_rules=tuple(lxc_nodes.rules(spec)),
         )
 
@@ -252,10 +253,12 @@ class LxcHost:
     def files_memory(self, spec: InstanceSpec) -> Path | None:
         """Return the file by which a helper at a container's files, or of a command, enters a group that has as much memory as the container: what it writes
         into a tmpfs or a pipe there is charged to the writer. None if that isn't in a restricted project, or has no limit. Raises DriverError."""
+        if not spec.restricted:
+            return None
         group = self._files_group(spec)
         directory = self.layout.directory("memory", group)
         limit = cgroups.counters(self.layout, self.group(spec)).memory_limit_bytes
-        if directory is None or not limit or not spec.restricted:
+        if directory is None or not limit:
             return None
         try:
             directory.mkdir(exist_ok=True)

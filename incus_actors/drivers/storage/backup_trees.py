@@ -54,7 +54,7 @@ async def set_apart(volume: VolumeSpec, path: Path) -> AsyncIterator[Path]:
     yield closed / "tree"
     await check_tree(volume, closed / "tree")
     await on_pool(_move_all, closed / "tree", path)
-    await check_tree(volume, path)
+    await check_tree(volume, path)  # closes its top, and removes `closed`
 
 
 def _move_all(source: Path, target: Path) -> None:

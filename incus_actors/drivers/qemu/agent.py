@@ -29,6 +29,7 @@ from incus_actors.tasks import spawn
 if TYPE_CHECKING:
     from aiohttp.client import ClientTimeout
     from aiohttp.client_reqrep import ClientRequest
+    from aiohttp.http import RawResponseMessage
     from aiohttp.tracing import Trace
 
 SPARES: Final = 5  #: a command with separate streams: one request, four websockets
@@ -49,6 +50,16 @@ class _SmallTls(SSLProtocol):
     max_size = READ_BYTES
 
 
+class _Answers(ResponseHandler):
+    """One answer at a time, and none that leads elsewhere. aiohttp would keep all that nobody has asked for, and follow any address."""
+
+    def feed_data(self, data: tuple[RawResponseMessage, aiohttp.StreamReader], size: int = 0) -> None:
+        if self._buffer or 300 <= data[0].code < 400:
+            self.abort()
+        else:
+            super().feed_data(data, size)
+
+
 class AgentConnector(aiohttp.BaseConnector):
     """Has aiohttp speak over the machine's virtual socket."""
 
@@ -64,7 +75,7 @@ class AgentConnector(aiohttp.BaseConnector):
         async with asyncio.timeout(CONNECT_S):
             loop = asyncio.get_running_loop()
             link = await connected(self._address)
-            handler, shaken = ResponseHandler(loop), loop.create_future()
+            handler, shaken = _Answers(loop), loop.create_future()
             tls = _SmallTls(loop, handler, self._context, shaken, server_hostname="agent")
             with contextlib.ExitStack() as undo:
                 undo.callback(shaken.cancel)
@@ -141,7 +152,9 @@ class Agent:
         if self._connector is None or self._session is None:
             self._connector = AgentConnector(self._address, trust(self._keys))
             timeout = aiohttp.ClientTimeout(total=None, sock_connect=CONNECT_S)
-            self._session = aiohttp.ClientSession(connector=self._connector, timeout=timeout, auto_decompress=False)
+            self._session = aiohttp.ClientSession(
+                connector=self._connector, timeout=timeout, auto_decompress=False, cookie_jar=aiohttp.DummyCookieJar()
+            )
         if self._idle is not None:
             self._idle.cancel()
         self._idle = asyncio.get_running_loop().call_later(IDLE_S, self._connector.let_go)
@@ -180,7 +193,7 @@ class Agent:
         try:
             answer = json.loads(data)
             if answer.get("error_code"):
-                raise DriverError(str(answer.get("error"))[:1000])
+                raise DriverError(str(answer.get("error"))[:1000].encode(errors="replace").decode())
             return answer.get("metadata")
         except (ValueError, AttributeError, RecursionError) as error:
             raise DriverError("The agent of the virtual machine answers with nonsense") from error
@@ -197,19 +210,21 @@ class Agent:
     async def upgraded(self, path: str, protocol: str) -> tuple[asyncio.StreamReader, asyncio.StreamWriter]:
         """Return a connection that speaks another protocol from now on. Raises BadRequestError MISSING, DriverError."""
         head = f"GET {path} HTTP/1.1\r\nHost: agent\r\nConnection: Upgrade\r\nUpgrade: {protocol}\r\n\r\n"
-        try:
-            async with asyncio.timeout(ANSWER_S):
-                link = await connected(self._address)
-                reader, writer = await asyncio.open_connection(
-                    sock=link, ssl=trust(self._keys), server_hostname="agent"
-                )
-                writer.write(head.encode())
-                answer = await reader.readuntil(b"\r\n\r\n")
-        except (OSError, TimeoutError, asyncio.IncompleteReadError, asyncio.LimitOverrunError) as error:
-            raise BadRequestError(MISSING) from error
-        if b" 101 " not in answer.split(b"\r\n")[0]:
-            writer.close()
-            raise DriverError(f"The agent of the virtual machine refuses {protocol}")
+        with contextlib.ExitStack() as undo:
+            try:
+                async with asyncio.timeout(ANSWER_S):
+                    link = await connected(self._address)
+                    reader, writer = await asyncio.open_connection(
+                        sock=link, ssl=trust(self._keys), server_hostname="agent"
+                    )
+                    undo.callback(writer.transport.abort)  # else it is ours for as long as the agent likes
+                    writer.write(head.encode())
+                    answer = await reader.readuntil(b"\r\n\r\n")
+            except (OSError, TimeoutError, asyncio.IncompleteReadError, asyncio.LimitOverrunError) as error:
+                raise BadRequestError(MISSING) from error
+            if b" 101 " not in answer.split(b"\r\n")[0]:
+                raise DriverError(f"The agent of the virtual machine refuses {protocol}")
+            undo.pop_all()
         return reader, writer
 
     async def close(self) -> None:

@@ -105,7 +105,8 @@ class AgentExecSession:
             if self.interactive:
                 await asyncio.wait(shown)
                 await asyncio.gather(*(link.close() for link in self._sockets.values()))
-            with contextlib.suppress(ApiError, KeyError, TypeError, ValueError):  # the machine has stopped under it
+            # The machine has stopped under it, or says nonsense
+            with contextlib.suppress(ApiError, KeyError, TypeError, ValueError, OverflowError):
                 ended = await self._agent.ask("GET", f"{self._url}/wait", within_s=_NEVER)
                 code = int(ended["metadata"]["return"]) & 0xFF
             await asyncio.wait(shown)

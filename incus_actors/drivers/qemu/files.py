@@ -75,6 +75,7 @@ class Sftp:
         await self._writer.drain()
 
     async def _receive(self) -> tuple[int, bytes]:
+        await let_others()  # thousands of answers may be there before their requests
         try:
             size, kind = struct.unpack(">IB", await self._reader.readexactly(5))
             if not 1 <= size <= _MESSAGE_MAX:

@@ -23,7 +23,7 @@ from incus_actors.drivers.qemu import agent as agents
 from incus_actors.drivers.qemu.agent import MISSING, Agent
 from incus_actors.drivers.qemu.agent_exec import AgentExecSession
 from incus_actors.drivers.qemu.drive import make_keys
-from incus_actors.drivers.qemu.files import MachineFiles
+from incus_actors.drivers.qemu.files import MachineFiles, Sftp
 from incus_actors.errors import BadRequestError
 from incus_actors.short_socket import READ_BYTES
 from incus_actors.tasks import let_others, spawn
@@ -68,6 +68,10 @@ async def endless(_reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -
         await writer.drain()
 
 
+async def leads_on(_reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+    writer.write(b"HTTP/1.1 302 Found\r\nLocation: http://a%3Ab:c@agent/\r\nContent-Length: 0\r\n\r\n")
+
+
 async def silent(reader: asyncio.StreamReader, _writer: asyncio.StreamWriter) -> None:
     await reader.read()
 
@@ -85,8 +89,10 @@ async def silent(reader: asyncio.StreamReader, _writer: asyncio.StreamWriter) ->
             "The agent of the virtual machine answers with nonsense",
         ),
         (silent, MISSING),
+        (leads_on, MISSING),
+        (answer(rb'{"error_code": 400, "error": "\ud800"}'), "?"),
     ],
-    ids=["endless", "full", "deep", "no object", "refuses", "no secrets", "silent"],
+    ids=["endless", "full", "deep", "no object", "refuses", "no secrets", "silent", "leads on", "no text"],
 )
 async def test_commands(says: Says, text: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     if says is silent:
@@ -176,3 +182,48 @@ async def test_more_names_than_there_are(tmp_path: Path) -> None:
     """Four thousand million names in four bytes: nobody else was answered until they were counted."""
     one = struct.pack(">I", 1) + b"a" + struct.pack(">II", 0, 0)
     assert await listed(sftp(DIRECTORY, HANDLE, (104, b"\xff" * 4 + one), END), tmp_path) == ["a"]
+
+
+async def test_answers_that_nobody_has_asked_for(tmp_path: Path) -> None:
+    """A connection that waited for its next request kept them all: 45 MiB of the daemon's memory in each second."""
+    ended = asyncio.Event()
+
+    async def says(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+        await answer(b"{}")(reader, writer)
+        await asked.wait()
+        writer.write(b"HTTP/1.1 204 No Content\r\n\r\n" * 100)
+        with contextlib.suppress(ConnectionError):
+            await reader.read()
+        ended.set()
+
+    asked = asyncio.Event()
+    async with agent_that(says, tmp_path) as agent:
+        await agent.ask("GET", "/1.0/state")
+        asked.set()
+        await asyncio.wait_for(ended.wait(), 10)
+
+
+async def test_a_session_that_never_begins_leaves_no_connection(tmp_path: Path) -> None:
+    asked, ended = asyncio.Event(), asyncio.Event()
+
+    async def says(reader: asyncio.StreamReader, _writer: asyncio.StreamWriter) -> None:
+        asked.set()
+        with contextlib.suppress(ConnectionError):
+            await reader.read()
+        ended.set()
+
+    async with agent_that(says, tmp_path) as agent:
+        asking = spawn(agent.upgraded("/1.0/sftp", "sftp"), name="asking")
+        await asked.wait()
+        asking.cancel()
+        await asyncio.wait_for(ended.wait(), 10)
+
+
+async def test_answers_before_their_requests_keep_nobody_waiting() -> None:
+    """Eight such files held the event loop for more than a second at a time."""
+    reader, turned = asyncio.StreamReader(), asyncio.Event()
+    reader.feed_data(struct.pack(">IB", 1, 103))
+    nobody: Any = None
+    asyncio.get_running_loop().call_soon(turned.set)
+    await Sftp(reader, nobody)._receive()
+    assert turned.is_set()

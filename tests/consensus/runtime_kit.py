@@ -1,99 +1,22 @@
-"""Runtimes in one process: a lane through memory, databases in a temporary directory."""
+"""Runtimes in one process: joined by wires_kit.py, databases in a temporary directory."""
 
 from __future__ import annotations
 
 import asyncio
-import threading
-from collections.abc import AsyncIterator, Callable, Iterable
+from collections.abc import AsyncIterator, Callable
 from contextlib import asynccontextmanager
 from pathlib import Path
 
 from consensus_kit import NoLane
+from wires_kit import Wires
 
-from incus_actors.consensus.core.messages import Envelope
 from incus_actors.consensus.core.types import Limits, Member, MemberId, RaftRole, Role
-from incus_actors.consensus.lane import LaneListener
 from incus_actors.consensus.runtime import ConsensusRuntime
 from incus_actors.consensus.storage import log_format as fmt
 from incus_actors.consensus.storage.bootstrap import create_joiner, create_standalone
 from incus_actors.model.transaction import Outcome, Statement, Transaction
 
 CLUSTER = bytes(range(16))
-
-
-class Network:
-    """Delivers between lanes of different loops; `cut` isolates a member silently."""
-
-    def __init__(self) -> None:
-        self.lanes: dict[MemberId, MemoryLane] = {}
-        self.cut: set[MemberId] = set()
-        self.lock = threading.Lock()
-
-    def lane(self) -> MemoryLane:
-        return MemoryLane(self)
-
-    def others(self, own_id: MemberId) -> list[MemoryLane]:
-        with self.lock:
-            return [lane for member, lane in self.lanes.items() if member != own_id]
-
-
-class MemoryLane:
-    def __init__(self, network: Network) -> None:
-        self.network = network
-        self.own_id = 0
-        self.peers: set[MemberId] = set()
-        self.listener: LaneListener | None = None
-        self.loop: asyncio.AbstractEventLoop | None = None
-
-    async def start(self, listener: LaneListener) -> None:
-        self.listener, self.loop = listener, asyncio.get_running_loop()
-
-    def set_peers(self, members: Iterable[Member], own_id: MemberId) -> None:
-        self.peers = {member.id for member in members}
-        if not self.own_id:
-            self.own_id = own_id
-            with self.network.lock:
-                self.network.lanes[own_id] = self
-            for other in self.network.others(own_id):
-                other.later(other.link_up, own_id)
-                self.later(self.link_up, other.own_id)
-
-    def send(self, envelope: Envelope, *, bulk: bool = False) -> None:
-        lane = self.network.lanes.get(envelope.destination)
-        if lane is not None and not self.network.cut & {self.own_id, envelope.destination}:
-            lane.later(lane.arrived, envelope)
-
-    def later(self, call: Callable[..., None], *arguments: object) -> None:
-        if self.loop is not None and not self.loop.is_closed():
-            self.loop.call_soon_threadsafe(call, *arguments)
-
-    def arrived(self, envelope: Envelope) -> None:
-        if self.listener is not None:
-            self.listener.on_message(envelope)
-
-    def link_up(self, peer: MemberId) -> None:
-        if self.listener is not None:
-            self.listener.on_link_up(peer)
-
-    def link_down(self, peer: MemberId) -> None:
-        if self.listener is not None:
-            self.listener.on_link_down(peer, "E2")
-
-    def drain(self) -> None:
-        pass
-
-    def refusing(self) -> frozenset[MemberId]:
-        return frozenset()
-
-    def links(self) -> frozenset[MemberId]:
-        return frozenset(self.network.lanes) - self.network.cut - {self.own_id}
-
-    async def close(self) -> None:
-        self.listener = None
-        with self.network.lock:
-            self.network.lanes.pop(self.own_id, None)
-        for other in self.network.others(self.own_id):
-            other.later(other.link_down, self.own_id)
 
 
 def insert(value: int) -> Transaction:
@@ -122,15 +45,15 @@ async def standalone(directory: Path, *, limits: Limits | None = None) -> AsyncI
 
 
 async def grown(
-    root: Path, network: Network, *, size: int = 3, limits: Limits | None = None
+    root: Path, wires: Wires, *, size: int = 3, limits: Limits | None = None
 ) -> dict[MemberId, ConsensusRuntime]:
     """Return started runtimes of a cluster of `size` voters, grown from a standalone as a daemon does it."""
     create_standalone(root / "1", address="member-1", cluster_id=CLUSTER)
-    runtimes = {1: ConsensusRuntime(root / "1", network.lane, realtime=False, limits=limits)}
+    runtimes = {1: ConsensusRuntime(root / "1", wires.lane("member-1"), realtime=False, limits=limits)}
     await runtimes[1].start()
     await applied(runtimes[1], TABLE)
     for member in range(2, size + 1):
-        await add(root, network, runtimes, member, limits=limits)
+        await add(root, wires, runtimes, member, limits=limits)
     everyone = tuple(Member(m, f"member-{m}", Role.VOTER) for m in range(1, size + 1))
     await runtimes[1].change_configuration(everyone)
     return runtimes
@@ -138,7 +61,7 @@ async def grown(
 
 async def add(
     root: Path,
-    network: Network,
+    wires: Wires,
     runtimes: dict[MemberId, ConsensusRuntime],
     member: MemberId,
     *,
@@ -151,7 +74,9 @@ async def add(
     known = leader.status().configuration
     await leader.change_configuration((*known.target, Member(member, f"member-{member}", Role.STANDBY)))
     create_joiner(root / str(member), cluster_id=CLUSTER, epoch=epoch, member_id=member, configuration=known)
-    runtimes[member] = ConsensusRuntime(root / str(member), network.lane, realtime=False, limits=limits)
+    runtimes[member] = ConsensusRuntime(
+        root / str(member), wires.lane(f"member-{member}"), realtime=False, limits=limits
+    )
     if told is not None:
         runtimes[member].subscribe_applied(lambda _, topics: told(topics))
     await runtimes[member].start()

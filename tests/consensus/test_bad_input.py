@@ -6,6 +6,7 @@ from pathlib import Path
 
 import pytest
 from msgspec.structs import replace
+from wires_kit import Wires
 
 from incus_actors.consensus.core import messages as msg
 from incus_actors.consensus.core.messages import PROTOCOL_VERSION, Envelope
@@ -15,7 +16,7 @@ from incus_actors.errors import BadRequestError
 from incus_actors.model.transaction import Statement, Transaction
 from incus_actors.state.codec import encode_transaction
 
-from .runtime_kit import CLUSTER, Network, applied, grown, insert, standalone, stop_all, until
+from .runtime_kit import CLUSTER, applied, grown, insert, standalone, stop_all, until
 
 PID = bytes(16)
 
@@ -50,8 +51,8 @@ async def test_a_local_proposal_is_refused_and_counted(
 
 async def test_what_a_function_says_differently_everywhere_is_made_the_same(tmp_path: Path) -> None:
     """Not refused but overridden: also where no lint sees it, in the default of a column."""
-    network = Network()
-    runtimes = await grown(tmp_path, network)
+    wires = Wires()
+    runtimes = await grown(tmp_path, wires)
     try:
         await applied(runtimes[2], Transaction((Statement("INSERT INTO t (a) VALUES (abs(random() % 1000))"),)))
         found = []
@@ -65,23 +66,20 @@ async def test_what_a_function_says_differently_everywhere_is_made_the_same(tmp_
 
 async def test_proposals_of_others(tmp_path: Path) -> None:
     """From another cluster, another epoch, a stranger; too large, of a wrong kind; and one with a body of rubbish."""
-    network = Network()
-    runtimes = await grown(tmp_path, network)
+    wires = Wires()
+    runtimes = await grown(tmp_path, wires)
     leader = runtimes[1]
     incarnation = 0
+    lane = wires.lanes["member-1"]
+    tell = lane.tell
 
-    def listen(envelope: Envelope) -> None:
+    def listen(method: str, *values: object) -> None:
         nonlocal incarnation
-        incarnation = envelope.incarnation
+        if isinstance(values[0], Envelope) and values[0].source == 2:
+            incarnation = values[0].incarnation
+        tell(method, *values)
 
-    lane, spy = network.lanes[1], network.lanes[1].arrived
-
-    def arrived(envelope: Envelope) -> None:
-        if envelope.source == 2:
-            listen(envelope)
-        spy(envelope)
-
-    lane.arrived = arrived  # type: ignore[method-assign]
+    lane.tell = listen  # type: ignore[method-assign]
     good = Envelope(
         PROTOCOL_VERSION, CLUSTER[:8], 1, 2, 1, 0, leader.status().term,
         msg.Propose(PID, EntryKind.SQL, encode_transaction(insert(77)), 0),
@@ -91,7 +89,7 @@ async def test_proposals_of_others(tmp_path: Path) -> None:
         return leader.status().counters.get(f"messages_dropped,reason={reason}", 0)
 
     def send(envelope: Envelope) -> None:
-        lane.later(spy, envelope)
+        tell("on_message", envelope)
 
     try:
         await until(lambda: incarnation != 0)
@@ -128,25 +126,25 @@ async def test_proposals_of_others(tmp_path: Path) -> None:
 
 
 async def test_a_removed_member_proposes_in_vain(tmp_path: Path) -> None:
-    network = Network()
-    runtimes = await grown(tmp_path, network)
+    wires = Wires()
+    runtimes = await grown(tmp_path, wires)
     try:
         remaining = tuple(Member(m, f"member-{m}", Role.VOTER) for m in (1, 2))
-        network.cut.add(3)  # it never hears that it is removed
+        wires.cut.add("member-3")  # it never hears that it is removed
         await runtimes[1].change_configuration((remaining[0], replace(remaining[1], role=Role.STANDBY)))
         await until(lambda: 3 in runtimes[1].status().configuration.removed)
-        network.cut.clear()
+        wires.cut.clear()
         last = runtimes[1].status().last
         key = "messages_dropped,reason=unknown_member"
         durable = msg.Propose(PID, EntryKind.SQL, encode_transaction(insert(66)), 0)
-        lane = network.lanes[1]
+        lane = wires.lanes["member-1"]
         await until(lambda: runtimes[1].status().commit == last)
         before = runtimes[1].status().counters.get(key, 0)
         envelope = Envelope(PROTOCOL_VERSION, CLUSTER[:8], 1, 3, 1, 1, runtimes[1].status().term, durable)
         await until(lambda: 3 not in {peer.id for peer in runtimes[1].status().peers})
 
         def gone() -> bool:
-            lane.later(lane.arrived, envelope)
+            lane.tell("on_message", envelope)
             return runtimes[1].status().counters.get(key, 0) > before
 
         await until(gone)

@@ -13,6 +13,7 @@ from pathlib import Path
 
 import pytest
 from consensus_kit import NoLane
+from wires_kit import Wires
 
 from incus_actors.consensus import engine
 from incus_actors.consensus.api import RoleChange
@@ -31,7 +32,7 @@ from incus_actors.errors import BadRequestError, ForbiddenError, OutcomeUnknownE
 from incus_actors.model.transaction import Guard, Statement, Transaction
 from incus_actors.testing.simulation.replay import replay
 
-from .runtime_kit import COUNT, TABLE, Network, add, applied, grown, insert, leading, standalone, stop_all, until
+from .runtime_kit import COUNT, TABLE, add, applied, grown, insert, leading, standalone, stop_all, until
 
 
 async def test_a_standalone_writes_reads_and_tells(tmp_path: Path) -> None:
@@ -165,8 +166,8 @@ async def test_a_lost_state_file_is_rebuilt_from_the_log_or_refused(tmp_path: Pa
 
 
 async def test_three_members_replicate_and_survive_their_leader(tmp_path: Path) -> None:
-    network = Network()
-    runtimes = await grown(tmp_path, network)
+    wires = Wires()
+    runtimes = await grown(tmp_path, wires)
     try:
         for member, runtime in runtimes.items():
             await applied(runtime, insert(member))
@@ -193,8 +194,8 @@ async def test_three_members_replicate_and_survive_their_leader(tmp_path: Path) 
 
 
 async def test_leadership_is_handed_over_before_a_stop(tmp_path: Path) -> None:
-    network = Network()
-    runtimes = await grown(tmp_path, network)
+    wires = Wires()
+    runtimes = await grown(tmp_path, wires)
     try:
         old = leading(runtimes)
         term = old.status().term
@@ -207,10 +208,10 @@ async def test_leadership_is_handed_over_before_a_stop(tmp_path: Path) -> None:
 
 
 async def test_of_two_members_the_one_that_stops_gives_its_vote_to_the_other(tmp_path: Path) -> None:
-    network = Network()
-    runtimes = await grown(tmp_path, network, size=1)
+    wires = Wires()
+    runtimes = await grown(tmp_path, wires, size=1)
     try:
-        await add(tmp_path, network, runtimes, 2)
+        await add(tmp_path, wires, runtimes, 2)
         first, second = runtimes[1], runtimes[2]
         await until(lambda: first.status().health().get(2, MemberHealth(0, 0, False)).caught_up)
         await first.restart()  # back at once: nothing changes
@@ -228,8 +229,8 @@ async def test_of_two_members_the_one_that_stops_gives_its_vote_to_the_other(tmp
 
 
 async def test_without_a_majority_writes_say_who_is_missing(tmp_path: Path) -> None:
-    network = Network()
-    runtimes = await grown(tmp_path, network)
+    wires = Wires()
+    runtimes = await grown(tmp_path, wires)
     try:
         survivor = runtimes.pop(3)
         await stop_all(runtimes)
@@ -250,31 +251,31 @@ async def test_without_a_majority_writes_say_who_is_missing(tmp_path: Path) -> N
 
 
 async def test_a_cut_off_leader_answers_unknown_and_the_rest_goes_on(tmp_path: Path) -> None:
-    network = Network()
-    runtimes = await grown(tmp_path, network)
+    wires = Wires()
+    runtimes = await grown(tmp_path, wires)
     try:
         old = leading(runtimes)
-        network.cut.add(old.member_id)
+        wires.cut.add(f"member-{old.member_id}")
         lost = asyncio.gather(old.propose(insert(1), timeout_s=0.5), return_exceptions=True)
         others = {m: r for m, r in runtimes.items() if r is not old}
         await applied(next(iter(others.values())), insert(2))
         assert isinstance((await lost)[0], OutcomeUnknownError)
-        network.cut.clear()
+        wires.cut.clear()
         await until(lambda: old.database.scalar("SELECT 1 FROM t WHERE a = 2") == 1)
     finally:
         await stop_all(runtimes)
 
 
 async def test_a_newcomer_behind_the_log_gets_a_snapshot(tmp_path: Path) -> None:
-    network, limits = Network(), Limits(retained_entries=32, snapshot_chunk_bytes=8192)
-    runtimes = await grown(tmp_path, network, size=1, limits=limits)
+    wires, limits = Wires(), Limits(retained_entries=32, snapshot_chunk_bytes=8192)
+    runtimes = await grown(tmp_path, wires, size=1, limits=limits)
     try:
         leader = runtimes[1]
         for start in range(0, 500, 100):
             await asyncio.gather(*(leader.propose(insert(n)) for n in range(start, start + 100)))
         await until(lambda: leader.status().first > 300)
         topics: list[frozenset[str]] = []
-        await add(tmp_path, network, runtimes, 2, limits=limits, told=topics.append)
+        await add(tmp_path, wires, runtimes, 2, limits=limits, told=topics.append)
         newcomer = runtimes[2]
         await until(lambda: newcomer.status().applied >= leader.status().commit)
         assert ALL_TOPICS in topics

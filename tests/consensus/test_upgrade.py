@@ -7,6 +7,7 @@ from functools import partial
 from pathlib import Path
 
 import pytest
+from wires_kit import Wires
 
 from incus_actors.consensus.core.types import EntryKind
 from incus_actors.consensus.runtime import ConsensusRuntime
@@ -18,7 +19,7 @@ from incus_actors.state.codec import decode_transaction
 from incus_actors.state.position import FeatureTooNewError
 from incus_actors.state.schema import SCHEMA_VERSION, current_version
 
-from .runtime_kit import Network, applied, grown, insert, leading, stop_all, until
+from .runtime_kit import applied, grown, insert, leading, stop_all, until
 
 
 def last_min_schema(root: Path, member: int) -> int:
@@ -31,8 +32,8 @@ def last_min_schema(root: Path, member: int) -> int:
 
 async def test_what_is_new_waits_for_the_last_member(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(log_store, "supported_with", lambda version: 1)
-    network = Network()
-    runtimes = await grown(tmp_path, network)
+    wires = Wires()
+    runtimes = await grown(tmp_path, wires)
     try:
         for member in (1, 2, 3):
             leader = leading(runtimes)
@@ -65,11 +66,11 @@ async def test_what_is_new_waits_for_the_last_member(tmp_path: Path, monkeypatch
 async def test_an_older_release_does_not_start_on_what_is_switched_on(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    network = Network()
-    runtimes = await grown(tmp_path, network, size=1)
+    wires = Wires()
+    runtimes = await grown(tmp_path, wires, size=1)
     await runtimes[1].upgrade()
     await stop_all(runtimes)
     monkeypatch.setattr(opening, "Applier", partial(Applier, supported=SUPPORTED - 1))
-    again = ConsensusRuntime(tmp_path / "1", network.lane, realtime=False)
+    again = ConsensusRuntime(tmp_path / "1", wires.lane("member-1"), realtime=False)
     with pytest.raises(FeatureTooNewError, match="upgrade incus_actors on this server"):
         await again.start()

@@ -1,20 +1,20 @@
 """Several servers in one process: real consensus, real databases, real actors; the wires between them are calls.
 
-Each Server has what a daemon would give the cluster's services. `Wires` carries Raft envelopes and actor frames and
+Each Server has what a daemon would give the cluster's services. `Wires` (wires_kit.py) carries Raft envelopes and actor frames and
 can cut a member off; `LocalPeers` stands for HTTPS between members.
 """
 
 from __future__ import annotations
 
 import asyncio
-import threading
 import time
-from collections.abc import AsyncIterator, Callable, Iterable
+from collections.abc import AsyncIterator, Callable
 from contextlib import asynccontextmanager
 from pathlib import Path
 from typing import Any
 
 import msgspec
+from wires_kit import Wires
 
 from incus_actors.actors.cluster.heartbeat import HeartbeatTable
 from incus_actors.actors.cluster.heartbeat_actor import HeartbeatActor, OwnFacts
@@ -22,9 +22,7 @@ from incus_actors.actors.cluster.leader import LeaderTools
 from incus_actors.actors.cluster.leadership import LeadershipActor
 from incus_actors.actors.runtime.actor import ChildSpec
 from incus_actors.actors.runtime.system import ActorSystem
-from incus_actors.consensus.core.messages import Envelope
-from incus_actors.consensus.core.types import Member, RaftRole
-from incus_actors.consensus.lane import LaneListener
+from incus_actors.consensus.core.types import RaftRole
 from incus_actors.consensus.runtime import ConsensusRuntime
 from incus_actors.consensus.storage import bootstrap
 from incus_actors.errors import ApiError
@@ -44,89 +42,6 @@ from incus_actors.services.cluster.use_cases import ClusterUseCases
 from incus_actors.state.schema import SCHEMA_VERSION, initial_rows, pending_migrations
 
 NOW = "2026-01-01T00:00:00Z"
-
-
-class Wires:
-    """Who can talk to whom."""
-
-    def __init__(self) -> None:
-        self.lock = threading.RLock()
-        self.lanes: dict[str, WireLane] = {}  #: transport address → lane
-        self.systems: dict[str, ActorSystem] = {}
-        self.cut: set[str] = set()
-
-
-class WireLane:
-    """consensus.lane.RaftLane by calls from loop to loop."""
-
-    def __init__(self, wires: Wires, server: Server) -> None:
-        self.wires = wires
-        self.address = server.transport
-        self.peers: dict[int, str] = {}
-        self.up: set[int] = set()
-        self.own_id = 0
-        self.listener: LaneListener | None = None
-        self.loop: asyncio.AbstractEventLoop | None = None
-
-    async def start(self, listener: LaneListener) -> None:
-        self.listener, self.loop = listener, asyncio.get_running_loop()
-        with self.wires.lock:
-            self.wires.lanes[self.address] = self
-
-    def set_peers(self, members: Iterable[Member], own_id: int) -> None:
-        with self.wires.lock:
-            self.own_id = own_id
-            self.peers = {m.id: m.address for m in members if m.id != own_id}
-            self.up &= set(self.peers)
-            for lane in [self, *self.wires.lanes.values()]:
-                lane.look()
-
-    def look(self) -> None:
-        """Tell the listener which links have come up or gone."""
-        with self.wires.lock:
-            for peer, address in self.peers.items():
-                other = self.wires.lanes.get(address)
-                works = (
-                    other is not None
-                    and self.own_id in other.peers
-                    and not {self.address, address} & self.wires.cut
-                    and self.wires.lanes.get(self.address) is self
-                )
-                if works and peer not in self.up:
-                    self.up.add(peer)
-                    self._call("on_link_up", peer)
-                elif not works and peer in self.up:
-                    self.up.discard(peer)
-                    self._call("on_link_down", peer, "E2")
-
-    def _call(self, method: str, *values: object) -> None:
-        if self.loop is not None and not self.loop.is_closed():
-            self.loop.call_soon_threadsafe(getattr(self.listener, method), *values)
-
-    def send(self, envelope: Envelope, *, bulk: bool = False) -> None:
-        with self.wires.lock:
-            other = self.wires.lanes.get(self.peers.get(envelope.destination, ""))
-            if other is None or {self.address, other.address} & self.wires.cut or self.own_id not in other.peers:
-                return
-            other._call("on_message", envelope)
-
-    def drain(self) -> None:
-        """Nothing waits in sockets."""
-
-    def refusing(self) -> frozenset[int]:
-        return frozenset()
-
-    def links(self) -> frozenset[int]:
-        with self.wires.lock:
-            return frozenset(self.up)
-
-    async def close(self) -> None:
-        with self.wires.lock:
-            if self.wires.lanes.get(self.address) is self:
-                del self.wires.lanes[self.address]
-            self.listener, self.up = None, set()
-            for lane in self.wires.lanes.values():
-                lane.look()
 
 
 class FrameWires:
@@ -223,9 +138,7 @@ class Server:
         self.resumed = recover(self.directory)
         if not bootstrap.exists(self.directory / "database"):
             bootstrap.create_standalone(self.directory / "database", address="")
-        self.consensus = ConsensusRuntime(
-            self.directory / "database", lambda: WireLane(self.wires, self), realtime=False
-        )
+        self.consensus = ConsensusRuntime(self.directory / "database", self.wires.lane(self.transport), realtime=False)
         await self.consensus.start()
         await self.prepare_state()
         self.identity = Identity(

@@ -6,8 +6,10 @@ import asyncio
 import random
 from pathlib import Path
 
+from wires_kit import Wires
+
 from consensus.harness import World
-from consensus.runtime_kit import Network, add, applied, grown, insert, leading, stop_all, until
+from consensus.runtime_kit import add, applied, grown, insert, leading, stop_all, until
 from incus_actors.clock import SystemClock
 from incus_actors.consensus.core import effects as fx
 from incus_actors.consensus.core import events as ev
@@ -68,14 +70,14 @@ def test_the_tail_record_lags_until_it_is_synced(tmp_path: Path) -> None:
 
 async def test_a_leader_shows_disks_windows_and_snapshots(tmp_path: Path) -> None:
     limits = Limits(retained_entries=32, snapshot_chunk_bytes=16384)
-    network = Network()
-    runtimes = await grown(tmp_path, network, size=2, limits=limits)
+    wires = Wires()
+    runtimes = await grown(tmp_path, wires, size=2, limits=limits)
     try:
         leader = leading(runtimes)
         for number in range(150):
             await leader.propose(insert(random.getrandbits(40) + number))
         await until(lambda: leader.status().first > 50)
-        await add(tmp_path, network, runtimes, 3, limits=limits)
+        await add(tmp_path, wires, runtimes, 3, limits=limits)
         await until(lambda: runtimes[3].status().counters.get("snapshots_received") == 1)
         await until(lambda: "snapshot_bytes_sent" in leader.status().counters)  # published a little later
         sent = leader.status().counters["snapshot_bytes_sent"]
@@ -90,11 +92,11 @@ async def test_a_leader_shows_disks_windows_and_snapshots(tmp_path: Path) -> Non
         await until(lambda: all(peer.free_kib > 0 for peer in leader.status().peers))
         assert {peer.state for peer in leader.status().peers} == {"replicate"}
         assert all(peer.in_flight >= 0 for peer in leader.status().peers)
-        network.cut.add(3)
+        wires.cut.add("member-3")
         await leader.propose(insert(-1))
         await until(lambda: any(peer.in_flight for peer in leader.status().peers if peer.id == 3))
     finally:
-        network.cut.clear()
+        wires.cut.clear()
         await stop_all(runtimes)
 
 
@@ -103,8 +105,8 @@ def age_ms(runtime: ConsensusRuntime) -> int:
 
 
 async def test_how_old_the_state_may_be_is_known_without_a_single_read(tmp_path: Path) -> None:
-    network = Network()
-    runtimes = await grown(tmp_path, network)
+    wires = Wires()
+    runtimes = await grown(tmp_path, wires)
     try:
         leader = leading(runtimes)
         left = next(runtime for runtime in runtimes.values() if runtime is not leader)
@@ -119,7 +121,9 @@ async def test_how_old_the_state_may_be_is_known_without_a_single_read(tmp_path:
         await until(lambda: age_ms(left) > 600)
         assert age_ms(left) <= SystemClock().monotonic_ms() - stopped_ms + 1000
         await left.stop()
-        left = runtimes[member] = ConsensusRuntime(tmp_path / str(member), network.lane, realtime=False)
+        left = runtimes[member] = ConsensusRuntime(
+            tmp_path / str(member), wires.lane(f"member-{member}"), realtime=False
+        )
         await left.start()
         now_ms = SystemClock().monotonic_ms()
         assert now_ms - stopped_ms <= age_ms(left) <= now_ms - written_ms + 1000, "as old as its last entry"

@@ -2,13 +2,15 @@
 
 from __future__ import annotations
 
+from contextlib import suppress
 from pathlib import Path
 
 import pytest
 from consensus_kit import NoLane
 from msgspec.structs import replace
+from wires_kit import Wires
 
-from consensus.runtime_kit import TABLE, Network, add, applied, grown, insert, leading, standalone, stop_all, until
+from consensus.runtime_kit import TABLE, add, applied, grown, insert, leading, standalone, stop_all, until
 from incus_actors.consensus.core.types import Configuration, Member, RaftRole, Role
 from incus_actors.consensus.runtime import ConsensusRuntime
 from incus_actors.consensus.storage import log_format as fmt
@@ -24,14 +26,14 @@ from incus_actors.consensus.storage.recovery import (
     reconfigure,
     recover,
 )
-from incus_actors.errors import UnavailableError
+from incus_actors.errors import OutcomeUnknownError, UnavailableError
 from incus_actors.model.transaction import Statement, Transaction
 
 COUNT = "SELECT COUNT(*) FROM t"
 
 
-async def three(root: Path, network: Network) -> dict[int, ConsensusRuntime]:
-    runtimes = await grown(root, network)
+async def three(root: Path, wires: Wires) -> dict[int, ConsensusRuntime]:
+    runtimes = await grown(root, wires)
     for number in range(5):
         await applied(leading(runtimes), insert(number))
     for runtime in runtimes.values():
@@ -46,8 +48,8 @@ async def leads(runtime: ConsensusRuntime) -> None:
 
 
 async def test_one_of_three_goes_on_alone_with_everything_it_had(tmp_path: Path) -> None:
-    network = Network()
-    await stop_all(await three(tmp_path, network))
+    wires = Wires()
+    await stop_all(await three(tmp_path, wires))
     before = overview(tmp_path / "2")
     done = recover(tmp_path / "2")
     after = overview(tmp_path / "2")
@@ -59,7 +61,7 @@ async def test_one_of_three_goes_on_alone_with_everything_it_had(tmp_path: Path)
     assert b'"forced":true' in store.entries[-1].body
     store.close()
     assert overview(done.backup).epoch == 1
-    runtime = ConsensusRuntime(tmp_path / "2", network.lane, realtime=False)
+    runtime = ConsensusRuntime(tmp_path / "2", wires.lane("member-2"), realtime=False)
     await runtime.start()
     await leads(runtime)
     assert runtime.database.scalar(COUNT) == 5
@@ -68,14 +70,16 @@ async def test_one_of_three_goes_on_alone_with_everything_it_had(tmp_path: Path)
 
 
 async def test_members_of_the_old_epoch_stop_and_say_what_to_do(tmp_path: Path) -> None:
-    network = Network()
-    await stop_all(await three(tmp_path, network))
+    wires = Wires()
+    await stop_all(await three(tmp_path, wires))
     recover(tmp_path / "2")
-    alive = ConsensusRuntime(tmp_path / "2", network.lane, realtime=False)
+    alive = ConsensusRuntime(tmp_path / "2", wires.lane("member-2"), realtime=False)
     await alive.start()
     await leads(alive)
     for number in (1, 3):
-        late = ConsensusRuntime(tmp_path / str(number), network.lane, realtime=False, on_fatal=pytest.fail)
+        late = ConsensusRuntime(
+            tmp_path / str(number), wires.lane(f"member-{number}"), realtime=False, on_fatal=pytest.fail
+        )
         await late.start()
         await until(lambda late=late: bool(late.status().halted))
         assert 'run "incus-actorsd cluster rejoin"' in late.status().halted
@@ -93,20 +97,21 @@ async def test_members_of_the_old_epoch_stop_and_say_what_to_do(tmp_path: Path) 
 
 
 async def test_a_former_member_can_do_nothing_to_the_recovered_one(tmp_path: Path) -> None:
-    network = Network()
-    await stop_all(await three(tmp_path, network))
+    wires = Wires()
+    await stop_all(await three(tmp_path, wires))
     recover(tmp_path / "2")
-    alive = ConsensusRuntime(tmp_path / "2", network.lane, realtime=False)
+    alive = ConsensusRuntime(tmp_path / "2", wires.lane("member-2"), realtime=False)
     await alive.start()
     await leads(alive)
     term = alive.status().term
-    late = ConsensusRuntime(tmp_path / "1", network.lane, realtime=False)
+    late = ConsensusRuntime(tmp_path / "1", wires.lane("member-1"), realtime=False)
     await late.start()
     await until(lambda: bool(late.status().halted))
     await late.stop()
     assert (alive.status().role, alive.status().term) == (RaftRole.LEADER, term)
-    await add(tmp_path, network, {2: alive}, 4, epoch=2)  # and others may join
-    await alive.stop()
+    runtimes = {2: alive}
+    await add(tmp_path, wires, runtimes, 4, epoch=2)  # and others may join
+    await stop_all(runtimes)
 
 
 async def test_recovering_twice_makes_a_third_epoch(tmp_path: Path) -> None:
@@ -157,24 +162,25 @@ async def test_what_was_forgotten_is_only_given_up_when_asked(tmp_path: Path) ->
 
 
 async def test_a_member_that_was_removed_is_no_place_to_recover_from(tmp_path: Path) -> None:
-    network = Network()
-    runtimes = await three(tmp_path, network)
-    left = tuple(m for m in runtimes[1].status().configuration.old if m.id != 3)
+    wires = Wires()
+    runtimes = await three(tmp_path, wires)
+    left = tuple(m for m in runtimes[1].status().configuration.old if m.id != 1)  # only a leader hears of its removal
     await until(lambda: runtimes[1].status().role is RaftRole.LEADER)
-    await runtimes[1].change_configuration(left)
-    await until(lambda: 3 not in runtimes[3].status().configuration.members())
+    with suppress(OutcomeUnknownError):  # the others drop their links to it before they answer
+        await runtimes[1].change_configuration(left)
+    await until(lambda: 1 not in runtimes[1].status().configuration.members())
     await stop_all(runtimes)
     with pytest.raises(RecoveryError, match="removed or replaced"):
-        recover(tmp_path / "3")
-    assert not list(tmp_path.glob("3.backup-*"))
+        recover(tmp_path / "1")
+    assert not list(tmp_path.glob("1.backup-*"))
 
 
 RENAMES = Transaction((Statement("INSERT INTO t (a) VALUES (?)", (4711,)),), topics=("members",))
 
 
 async def test_the_same_edit_everywhere_is_one_cluster_again(tmp_path: Path) -> None:
-    network = Network()
-    await stop_all(await three(tmp_path, network))
+    wires = Wires()
+    await stop_all(await three(tmp_path, wires))
     target = tuple(
         replace(m, address=f"moved-{m.id}", role=Role.STANDBY if m.id == 3 else Role.VOTER)
         for m in overview(tmp_path / "1").configuration.old
@@ -183,7 +189,7 @@ async def test_the_same_edit_everywhere_is_one_cluster_again(tmp_path: Path) -> 
         done = reconfigure(tmp_path / str(number), target, RENAMES)
         assert done.epoch == 2
         assert done.term >= 2 * EPOCH_TERMS
-    runtimes = {n: ConsensusRuntime(tmp_path / str(n), network.lane, realtime=False) for n in (1, 2, 3)}
+    runtimes = {n: ConsensusRuntime(tmp_path / str(n), wires.lane(f"moved-{n}"), realtime=False) for n in (1, 2, 3)}
     for runtime in runtimes.values():
         await runtime.start()
     await until(lambda: any(r.status().role is RaftRole.LEADER for r in runtimes.values()))
@@ -198,8 +204,8 @@ async def test_the_same_edit_everywhere_is_one_cluster_again(tmp_path: Path) -> 
 
 
 async def test_an_edit_keeps_what_a_majority_had_although_a_shorter_log_had_more_elections(tmp_path: Path) -> None:
-    network = Network()
-    runtimes = await three(tmp_path, network)
+    wires = Wires()
+    runtimes = await three(tmp_path, wires)
     await runtimes[3].stop(handover=False)
     await applied(leading(runtimes), insert(77))  # committed by 1 and 2 only
     await stop_all({n: runtimes[n] for n in (1, 2)})
@@ -209,7 +215,7 @@ async def test_an_edit_keeps_what_a_majority_had_although_a_shorter_log_had_more
     target = overview(tmp_path / "1").configuration.old
     for number in (1, 2, 3):
         reconfigure(tmp_path / str(number), target, None)
-    pair = {n: ConsensusRuntime(tmp_path / str(n), network.lane, realtime=False) for n in (2, 3)}
+    pair = {n: ConsensusRuntime(tmp_path / str(n), wires.lane(f"member-{n}"), realtime=False) for n in (2, 3)}
     for runtime in pair.values():
         await runtime.start()
     await until(lambda: pair[2].status().role is RaftRole.LEADER)

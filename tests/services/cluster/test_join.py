@@ -6,7 +6,8 @@ import errno
 import re
 
 import pytest
-from cluster_kit import WireLane, servers, until
+from cluster_kit import servers, until
+from wires_kit import WireLane
 
 from incus_actors.consensus.storage import log_store
 from incus_actors.errors import ApiError, ForbiddenError, MemberError

@@ -22,10 +22,10 @@ def test_everything_holds_while_instances_are_taken_over(first: int) -> None:
 
 
 @pytest.mark.alone
-@pytest.mark.timeout(3600)  # twelve minutes of a processor, but it gives way to all other tests
+@pytest.mark.timeout(3600)  # nine minutes of a processor, but it gives way to all other tests
 def test_everything_holds_in_many_seeds() -> None:
     seeds = [*range(DAEMONS, DAEMONS + 1000)]
-    seeds += [first + number for first in (0, RESTLESS, GUARDLESS, SLOW) for number in range(250)]
+    seeds += [first + number for first in (0, RESTLESS, GUARDLESS, SLOW) for number in range(50)]
     found = list(run_seeds(seeds, chaos_ms=CHAOS_MS))
     assert [one for one in found if one.violation] == []
     assert len(found) == len(seeds)

@@ -31,6 +31,7 @@ from incus_actors.drivers.storage.specs import VolumeSpec
 from incus_actors.errors import NotFoundError
 from incus_actors.model.phases import Phase
 from incus_actors.model.transaction import Transaction
+from incus_actors.state.queries import plans as plan_queries
 from incus_actors.state.queries import volumes as queries
 from incus_actors.state.queries.volumes import SnapshotRow, VolumeRow
 from incus_actors.state.transactions import volumes as transactions
@@ -54,10 +55,12 @@ class Refresh(Struct, frozen=True):
 
 
 async def finish_leftovers(host: Host, plans: Plans, project_id: int, name: str) -> None:
-    """Return when no instance of this name leaves a volume on this member any more: one may have moved away a moment ago, and its old
-    volume is still being removed. Raises ApiError."""
+    """Return when no instance of this name leaves a volume on this member any more: one may have moved away a moment ago, or failed to
+    come, and its volume is still being removed. Raises ApiError."""
     for row in queries.volumes(host.database(), project_ids=[project_id], name=name, node_id=host.member_id()):
-        if row.phase is Phase.DELETING and row.type in ("container", "virtual-machine"):
+        plan = plan_queries.about(host.database(), "volume", row.id)
+        given_up = plan is not None and plan.kind == "volume.create" and plan.claim not in host.claims
+        if (given_up or row.phase is Phase.DELETING) and row.type in ("container", "virtual-machine"):
             await plans.finish("volume", row.id)
 
 

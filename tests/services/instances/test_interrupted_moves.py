@@ -96,6 +96,23 @@ async def test_one_that_is_cancelled_stays_and_leaves_nothing_there(pair):
     assert not second.volume("c1").exists()
 
 
+async def test_one_that_has_failed_can_be_tried_again_at_once(pair, monkeypatch):
+    first, second = pair
+    await first.create("c1")
+    delete = second.storage.delete_volume
+
+    async def slowly(*arguments, **options):
+        await asyncio.sleep(0.3)
+        await delete(*arguments, **options)
+
+    moves = first.instances.moves
+    monkeypatch.setattr(second.storage, "delete_volume", slowly)
+    with mock.patch.object(ArrivalsActor, "_fill", side_effect=UnavailableError("no")), pytest.raises(ApiError):
+        await moves.move(moves.to_member(1, 2), ignore)
+    await moves.move(moves.to_member(1, 2), ignore)
+    assert location(first) == 2
+
+
 async def test_nothing_is_accepted_for_files_that_have_been_read_already(pair, monkeypatch):
     """What was pushed into a stopped instance while it moved was left behind."""
     first, second = pair

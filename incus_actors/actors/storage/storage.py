@@ -52,7 +52,6 @@ from incus_actors.actors.storage.messages import (
 )
 from incus_actors.actors.storage.pool_watch import PoolWatch
 from incus_actors.actors.storage.unpacked import UnpackedImages, check_origin
-from incus_actors.domain.project_rules import restricted
 from incus_actors.drivers.base import DriverError
 from incus_actors.drivers.images.base import ImageFiles
 from incus_actors.drivers.storage.base import StorageDriver
@@ -65,7 +64,6 @@ from incus_actors.drivers.storage.specs import PoolSpec, VolumeSpec
 from incus_actors.errors import UNREADABLE, ApiError, BadRequestError, MemberError
 from incus_actors.state.queries import images as image_queries
 from incus_actors.state.queries import instances as queries
-from incus_actors.state.queries import projects
 from incus_actors.state.queries import volumes as volume_queries
 from incus_actors.state.transactions import volumes as transactions
 
@@ -224,8 +222,7 @@ class StorageActor(Actor):
     @asynccontextmanager
     async def _turn(self, project: str) -> AsyncIterator[None]:
         """Make something of an image in this block."""
-        found = projects.project(self._host.database(), project)
-        if found is None or not restricted(found.config):
+        if not self._host.is_restricted(project):
             async with self._unpacking:
                 yield
         else:

@@ -65,7 +65,7 @@ def _move_all(source: Path, target: Path) -> None:
             directory.mkdir(mode=0o700, exist_ok=True)
         for name in names:
             (source / name).rename(target / name)
-        with contextlib.suppress(OSError):  # most have none
+        if MARK in os.listxattr(source):
             os.setxattr(target, MARK, os.getxattr(source, MARK))
     except OSError as error:
         raise DriverError(f"Failed to set a volume apart for its refresh: {error.strerror}") from error

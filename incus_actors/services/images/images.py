@@ -11,7 +11,6 @@ import contextlib
 import logging
 from collections import Counter
 from collections.abc import AsyncIterator, Callable, Mapping, Sequence
-from datetime import UTC, datetime
 from functools import partial
 from typing import TYPE_CHECKING, Any
 
@@ -23,7 +22,7 @@ from incus_actors.actors.runtime.ref import AskError
 from incus_actors.actors.runtime.system import ActorSystem
 from incus_actors.actors.storage.uploads import Uploads
 from incus_actors.consensus.commit import Expect, until_unchanged
-from incus_actors.domain.members import rfc3339
+from incus_actors.domain.image_times import time_of
 from incus_actors.drivers.base import ProgressReport
 from incus_actors.drivers.disk_room import LOOK_EVERY_BYTES
 from incus_actors.drivers.images.base import AddedImage, ImageFiles
@@ -255,8 +254,8 @@ class ImageService:
             size_bytes=added.files.size_bytes,
             public=upload.public,
             architecture=number_of(metadata.architecture),
-            created_at=_when(metadata.created_at),
-            expires_at=_when(metadata.expires_at),
+            created_at=time_of(metadata.created_at),
+            expires_at=time_of(metadata.expires_at),
             uploaded_at=self._host.now(),
             project_id=project_id,
             properties={**metadata.properties, **upload.properties},
@@ -427,13 +426,3 @@ def _patched(image: Image, patch: ImagePatch) -> ImagePut:
         expires_at=image.expires_at if patch.expires_at is None else patch.expires_at,
         profiles=image.profiles if patch.profiles is None else patch.profiles,
     )
-
-
-def _when(seconds: int) -> str | None:
-    if not seconds:
-        return None
-    try:
-        datetime.fromtimestamp(seconds, UTC)
-    except (OverflowError, ValueError, OSError):
-        return None
-    return rfc3339(seconds * 1_000_000_000)

@@ -35,6 +35,7 @@ FEATURES: Final = (
     Feature(6, "copies have the attached volumes of instances", schema=8, sqlite=(3, 37, 0)),
     Feature(7, "plans of pools, networks and failed disks; proposals travel together", schema=9, sqlite=(3, 37, 0)),
     Feature(8, "plans of backups", schema=10, sqlite=(3, 37, 0)),
+    Feature(9, "ids are given once", schema=11, sqlite=(3, 37, 0)),
 )
 ENTRIES_NAME_THEIR_SCHEMA: Final = 2
 CHANGES_ARE_KEPT: Final = 3  #: beside the state: a hash of it that an older release makes would cover them

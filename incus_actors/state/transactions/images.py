@@ -11,7 +11,7 @@ from msgspec import Struct
 from msgspec.structs import replace
 
 from incus_actors.model.transaction import Guard, Statement, Transaction
-from incus_actors.state.transactions.rows import inserts
+from incus_actors.state.transactions.rows import inserts, new_id
 
 TOPICS = ("images",)
 
@@ -67,8 +67,8 @@ def create(new: NewImage, *, replaces: int = 0) -> Transaction:
     key = (new.project_id, new.fingerprint)
     statements = [
         Statement(
-            "INSERT INTO images (fingerprint, filename, size, public, architecture, creation_date, expiry_date,"
-            " upload_date, project_id, type, cached, auto_update) VALUES (?, ?, ?, ?, ?, ?, ?, ?, ?, ?, ?, ?) RETURNING id",
+            "INSERT INTO images (id, fingerprint, filename, size, public, architecture, creation_date, expiry_date,"
+            f" upload_date, project_id, type, cached, auto_update) VALUES ({new_id('images')}, ?, ?, ?, ?, ?, ?, ?, ?, ?, ?, ?, ?) RETURNING id",
             (
                 new.fingerprint,
                 new.filename,

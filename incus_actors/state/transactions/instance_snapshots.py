@@ -13,7 +13,7 @@ from incus_actors.domain.instances import DEVICE_TYPES
 from incus_actors.model.transaction import Guard, Statement, Transaction, Value, joined
 from incus_actors.state.transactions.instances import here
 from incus_actors.state.transactions.projects import snapshots_allowed
-from incus_actors.state.transactions.rows import inserts, options
+from incus_actors.state.transactions.rows import inserts, new_id, options
 
 TOPICS = ("instances", "volumes")
 
@@ -58,8 +58,8 @@ def insert(instance_id: int, new: NewInstanceSnapshot) -> Transaction:
     expires_at = new.expires_at or None
     statements = [
         Statement(
-            "INSERT INTO instances_snapshots (instance_id, name, description, creation_date, expiry_date, stateful)"
-            " VALUES (?, ?, ?, ?, ?, ?) RETURNING id",
+            "INSERT INTO instances_snapshots (id, instance_id, name, description, creation_date, expiry_date, stateful)"
+            f" VALUES ({new_id('instances_snapshots')}, ?, ?, ?, ?, ?, ?) RETURNING id",
             (*key, new.description, new.created_at, expires_at, int(new.stateful)),
         )
     ]
@@ -77,8 +77,8 @@ def insert(instance_id: int, new: NewInstanceSnapshot) -> Transaction:
         statements += inserts(table, its, (*key, name), options(device))
     statements.append(
         Statement(
-            "INSERT INTO storage_volumes_snapshots (storage_volume_id, name, description, expiry_date, creation_date)"
-            f" VALUES ({_VOLUME}, ?, ?, ?, ?)",
+            "INSERT INTO storage_volumes_snapshots (id, storage_volume_id, name, description, expiry_date, creation_date)"
+            f" VALUES ({new_id('storage_volumes_snapshots')}, {_VOLUME}, ?, ?, ?, ?)",
             (instance_id, new.name, new.description, expires_at, new.created_at),
         )
     )

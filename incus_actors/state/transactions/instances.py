@@ -15,7 +15,7 @@ from incus_actors.domain.instances import DEVICE_TYPES
 from incus_actors.domain.leases.leases import LOSS, STATE
 from incus_actors.domain.members import MemberState
 from incus_actors.model.transaction import Guard, Statement, Transaction, Value
-from incus_actors.state.transactions.rows import inserts, options
+from incus_actors.state.transactions.rows import inserts, new_id, options
 
 ADDRESSES_TAKEN = "addresses"  #: the conflict of `holders_guard`
 TOPICS = ("instances",)
@@ -62,8 +62,8 @@ def create(new: NewInstance) -> Transaction:
     machine = new.type == "virtual-machine"
     statements = [
         Statement(
-            "INSERT INTO instances (node_id, name, architecture, type, ephemeral, creation_date, stateful,"
-            " last_use_date, description, project_id) VALUES (?, ?, ?, ?, ?, ?, ?, NULL, ?, ?) RETURNING id",
+            "INSERT INTO instances (id, node_id, name, architecture, type, ephemeral, creation_date, stateful,"
+            f" last_use_date, description, project_id) VALUES ({new_id('instances')}, ?, ?, ?, ?, ?, ?, ?, NULL, ?, ?) RETURNING id",
             (
                 new.node_id,
                 new.name,
@@ -78,8 +78,8 @@ def create(new: NewInstance) -> Transaction:
         ),
         *_insert_settings(_BY_NAME, key, new.config, new.devices, new.profile_ids),
         Statement(
-            "INSERT INTO storage_volumes (name, storage_pool_id, node_id, type, project_id, creation_date)"
-            " VALUES (?, ?, ?, ?, ?, ?)",
+            "INSERT INTO storage_volumes (id, name, storage_pool_id, node_id, type, project_id, creation_date)"
+            f" VALUES ({new_id('storage_volumes')}, ?, ?, ?, ?, ?, ?)",
             (new.name, new.pool_id, new.node_id, 3 if machine else 0, new.project_id, new.created_at),
         ),
     ]

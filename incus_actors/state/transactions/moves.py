@@ -14,6 +14,7 @@ from incus_actors.state.transactions import leases, plans
 from incus_actors.state.transactions.instances import InstanceChange, eligible_guard, here, replace_settings
 from incus_actors.state.transactions.plans import NewPlan
 from incus_actors.state.transactions.projects import never_refused, snapshots_allowed
+from incus_actors.state.transactions.rows import new_id
 
 TOPICS = ("instances", "volumes", "storage")
 ARRIVAL = "arrival"  #: the conflict of a new volume that is gone: its member has died, or given up
@@ -108,8 +109,9 @@ def _rows_of_files(instance_id: int, old_volume_id: int, to: Destination) -> tup
             (to.node_id, to.project_id, to.name, instance_id),
         ),
         Statement(
-            "INSERT INTO storage_volumes_snapshots (storage_volume_id, name, description, expiry_date, creation_date)"
-            " SELECT ?, name, description, expiry_date, creation_date FROM instances_snapshots WHERE instance_id = ?"
+            "INSERT INTO storage_volumes_snapshots (id, storage_volume_id, name, description, expiry_date, creation_date)"
+            f" SELECT {new_id('storage_volumes_snapshots')} + row_number() OVER (ORDER BY id) - 1,"
+            " ?, name, description, expiry_date, creation_date FROM instances_snapshots WHERE instance_id = ?"
             " ORDER BY id",
             (to.volume_id, instance_id),
         ),

@@ -9,7 +9,7 @@ from collections.abc import Mapping, Sequence
 
 from incus_actors.domain.instances import DEVICE_TYPES
 from incus_actors.model.transaction import Guard, Statement, Transaction, Value
-from incus_actors.state.transactions.rows import inserts, options
+from incus_actors.state.transactions.rows import inserts, new_id, options
 
 Devices = Mapping[str, Mapping[str, str]]
 
@@ -27,7 +27,8 @@ def create_profile(
     return Transaction(
         statements=(
             Statement(
-                "INSERT INTO profiles (name, description, project_id) VALUES (?, ?, ?)", (name, description, project_id)
+                f"INSERT INTO profiles (id, name, description, project_id) VALUES ({new_id('profiles')}, ?, ?, ?)",
+                (name, description, project_id),
             ),
             *_contents(project_id, name, config, devices),
         ),

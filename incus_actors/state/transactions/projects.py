@@ -8,6 +8,7 @@ from __future__ import annotations
 from collections.abc import Iterable, Mapping
 
 from incus_actors.model.transaction import Guard, Statement, Transaction, Value
+from incus_actors.state.transactions.rows import new_id
 
 _ID = "(SELECT id FROM projects WHERE name = ?)"
 NO_SNAPSHOTS = "restricted.snapshots"  #: the conflict of new snapshots in a project that forbids them
@@ -40,7 +41,7 @@ def never_refused(
 
 def _default_profile(project: str) -> Statement:
     return Statement(
-        f"INSERT INTO profiles (name, description, project_id) VALUES ('default', ?, {_ID})",
+        f"INSERT INTO profiles (id, name, description, project_id) VALUES ({new_id('profiles')}, 'default', ?, {_ID})",
         (f"Default Incus profile for project {project}", project),
     )
 
@@ -55,7 +56,9 @@ def _config(name: str, config: Mapping[str, str]) -> list[Statement]:
 def create_project(name: str, description: str, config: Mapping[str, str], *, own_profiles: bool) -> Transaction:
     """A taken name is SQLite's UNIQUE error. `own_profiles` gives it a profile "default"."""
     statements = [
-        Statement("INSERT INTO projects (name, description) VALUES (?, ?)", (name, description)),
+        Statement(
+            f"INSERT INTO projects (id, name, description) VALUES ({new_id('projects')}, ?, ?)", (name, description)
+        ),
         *_config(name, config),
     ]
     if own_profiles:

@@ -14,6 +14,13 @@ from incus_actors.model.transaction import Guard, Statement, Transaction, Value
 TOGETHER: Final = 64
 
 
+def new_id(table: str) -> str:
+    """Return SQL for an id that no row of a table has ever had. By itself SQLite gives that of the newest one again when it is deleted: work
+    that a tenant has kept waiting would go on with whatever somebody else has made next (state/migrations/m0011_ids.py)."""
+    deleted = f"(SELECT IFNULL(MAX(value), 0) FROM counters WHERE name = 'ids/{table}')"
+    return f"1 + max((SELECT IFNULL(MAX(id), 0) FROM {table}), {deleted})"
+
+
 def inserts(
     into: str, owner: str, parameters: tuple[Value, ...], rows: Iterable[tuple[Value, ...]]
 ) -> tuple[Statement, ...]:

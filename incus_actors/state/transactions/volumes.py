@@ -13,7 +13,7 @@ from msgspec import Struct
 from incus_actors.domain.instance_config import HIDDEN_PREFIX
 from incus_actors.model.transaction import Guard, Statement, Transaction, Value
 from incus_actors.state.transactions.projects import snapshots_allowed
-from incus_actors.state.transactions.rows import inserts
+from incus_actors.state.transactions.rows import inserts, new_id
 
 TOPICS = ("volumes",)
 _CONFIG = "storage_volumes_config (storage_volume_id, key, value)"
@@ -41,8 +41,8 @@ def create(new: NewVolume) -> Transaction:
     return Transaction(
         (
             Statement(
-                "INSERT INTO storage_volumes (storage_pool_id, node_id, project_id, type, name, description,"
-                " content_type, creation_date) VALUES (?, ?, ?, ?, ?, ?, ?, ?) RETURNING id",
+                "INSERT INTO storage_volumes (id, storage_pool_id, node_id, project_id, type, name, description,"
+                f" content_type, creation_date) VALUES ({new_id('storage_volumes')}, ?, ?, ?, ?, ?, ?, ?, ?) RETURNING id",
                 (*key, new.description, new.content, new.created_at),
             ),
             *inserts(
@@ -169,8 +169,8 @@ def remember_image(fingerprint: str, pool_id: int, node_id: int, created_at: str
     return Transaction(
         (
             Statement(
-                "INSERT INTO storage_volumes (storage_pool_id, node_id, project_id, type, name, creation_date)"
-                " VALUES (?, ?, (SELECT id FROM projects WHERE name = 'default'), 1, ?, ?) ON CONFLICT DO NOTHING",
+                "INSERT INTO storage_volumes (id, storage_pool_id, node_id, project_id, type, name, creation_date)"
+                f" VALUES ({new_id('storage_volumes')}, ?, ?, (SELECT id FROM projects WHERE name = 'default'), 1, ?, ?) ON CONFLICT DO NOTHING",
                 (pool_id, node_id, fingerprint, created_at),
             ),
         ),
@@ -197,8 +197,8 @@ def create_snapshot(volume_id: int, node_id: int, new: NewSnapshot) -> Transacti
     return Transaction(
         (
             Statement(
-                "INSERT INTO storage_volumes_snapshots (storage_volume_id, name, description, expiry_date,"
-                " creation_date) VALUES (?, ?, ?, ?, ?) RETURNING id",
+                "INSERT INTO storage_volumes_snapshots (id, storage_volume_id, name, description, expiry_date,"
+                f" creation_date) VALUES ({new_id('storage_volumes_snapshots')}, ?, ?, ?, ?, ?) RETURNING id",
                 (volume_id, new.name, new.description, new.expires_at or None, new.created_at),
             ),
             *inserts(
@@ -268,8 +268,8 @@ def create_backup(volume_id: int, node_id: int, new: NewBackup) -> Transaction:
     return Transaction(
         (
             Statement(
-                "INSERT INTO storage_volumes_backups (storage_volume_id, name, creation_date, expiry_date, volume_only,"
-                " optimized_storage) VALUES (?, ?, ?, ?, ?, ?) RETURNING id",
+                "INSERT INTO storage_volumes_backups (id, storage_volume_id, name, creation_date, expiry_date, volume_only,"
+                f" optimized_storage) VALUES ({new_id('storage_volumes_backups')}, ?, ?, ?, ?, ?, ?) RETURNING id",
                 (
                     volume_id,
                     new.name,

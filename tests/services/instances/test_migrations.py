@@ -359,3 +359,20 @@ async def test_a_running_machine_goes_to_a_server_of_ours_as_one_moment_of_it(pa
             return
         assert (sent, taken, there.read_bytes()) == (None, None, here.read_bytes())
     assert first.host.driver.of("virtual-machine").calls[-4:] == ["still v1", "goes on v1"] * 2
+
+
+async def test_a_refresh_that_was_kept_waiting_does_not_find_the_next_instance_in_place_of_a_deleted_one(pair):
+    """That had its id: a tenant read and overwrote what other projects made."""
+    first, second = pair
+    assert await migrate(first, second, posted("c2")) == (None, None)
+    post = posted("c2", refresh=True)
+    target, away = second.instances.refreshes.target("default", post), first.instances.migrations
+    await second.instances.life.delete("default", "c2")
+    assert await migrate(first, second, posted("theirs")) == (None, None)
+    (first.volume("c1") / "rootfs/etc/content").write_text("later")
+    _, taken = await carry(
+        lambda line: away.send(away.check_source("default", "c1", InstancePost(migration=True)), line),
+        lambda line: second.instances.migrations.refresh(target, post, line, ignore, limited=True),
+    )
+    assert isinstance(taken, ApiError)
+    assert content(second, "theirs") == "x"

@@ -11,8 +11,9 @@ import contextlib
 from incus_actors.actors.storage.messages import RefreshVolume, UndoRefresh
 from incus_actors.drivers.storage import trees
 from incus_actors.drivers.storage.backup_trees import set_apart
-from incus_actors.drivers.storage.base import MOMENT, Nests, StorageDriver
-from incus_actors.drivers.storage.sizes import check_beside, own_size
+from incus_actors.drivers.storage.base import MOMENT, Bounds, Nests, StorageDriver
+from incus_actors.drivers.storage.sizes import check_beside, own_size, room
+from incus_actors.drivers.storage.specs import VolumeSpec
 
 
 async def refresh(driver: StorageDriver, wish: RefreshVolume) -> None:
@@ -20,6 +21,7 @@ async def refresh(driver: StorageDriver, wish: RefreshVolume) -> None:
     volume = wish.volume
     await driver.create_snapshot(volume, MOMENT)
     path = await driver.activate_volume(volume)
+    await _bound(driver, volume, 2 * room(volume))  # the new disk is written beside the old one
     for snapshot in (*wish.snapshots, ""):
         renewing = driver.renewing(volume) if isinstance(driver, Nests) else contextlib.nullcontext()
         async with renewing, set_apart(volume, path) as tree:
@@ -30,6 +32,7 @@ async def refresh(driver: StorageDriver, wish: RefreshVolume) -> None:
             await driver.resize_volume(volume, size)  # raises if what has come is larger
         if snapshot:
             await driver.create_snapshot(volume, snapshot)
+    await _bound(driver, volume, 0)
     await trees.sync(path)  # before the way back goes
     await driver.delete_snapshot(volume, MOMENT)
 
@@ -42,5 +45,11 @@ async def undo_refresh(driver: StorageDriver, wish: UndoRefresh) -> None:
         if snapshot in there:
             await driver.delete_snapshot(volume, snapshot)
     if MOMENT in there:
+        await _bound(driver, volume, 0)
         await driver.restore_snapshot(volume, MOMENT)
         await driver.delete_snapshot(volume, MOMENT)
+
+
+async def _bound(driver: StorageDriver, volume: VolumeSpec, most_bytes: int) -> None:
+    if volume.is_disk and isinstance(driver, Bounds):
+        await driver.bound(volume, most_bytes)

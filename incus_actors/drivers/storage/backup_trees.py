@@ -35,7 +35,10 @@ async def check_tree(volume: VolumeSpec, path: Path) -> None:
     if volume.kind == "container":
         await _check_instance(path)
     elif volume.is_disk and await on_pool(path.is_dir):
-        await _drop_strange(path, ("templates", "tpm"), _FILES_OF_DISKS)
+        if volume.kind == "custom":  # no limit would count anything beside it
+            await _drop_strange(path, (), (DISK_FILE,))
+        else:
+            await _drop_strange(path, ("templates", "tpm"), _FILES_OF_DISKS)
         if not await on_pool((path / DISK_FILE).exists):
             raise DriverError("There is no disk in what has come")
 

@@ -222,6 +222,14 @@ class Nests(Protocol):
 
 
 @runtime_checkable
+class Bounds(Protocol):
+    """A StorageDriver whose disks are files in a tree. That has no quota, as a disk has its size: but for while others write there."""
+
+    async def bound(self, volume: VolumeSpec, most_bytes: int) -> None:
+        """Let the tree of a disk hold so much at most, 0: any amount again. Raises DriverError."""
+
+
+@runtime_checkable
 class FreesLater(Protocol):
     """A StorageDriver that can delete a volume which is still in use; its space stays taken until that use ends."""
 

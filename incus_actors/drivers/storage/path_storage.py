@@ -14,7 +14,6 @@ from collections.abc import AsyncGenerator, AsyncIterator, Iterable, Sequence
 from pathlib import Path
 
 from incus_actors import lazy
-from incus_actors.domain.disk_devices import state_bytes
 from incus_actors.drivers import commands
 from incus_actors.drivers.base import DriverError, Progress
 from incus_actors.drivers.child import run_helper
@@ -27,11 +26,11 @@ from incus_actors.drivers.storage.path_trees import PathTrees
 from incus_actors.drivers.storage.pool_threads import on_pool
 from incus_actors.drivers.storage.raw_stream import read_disk, write_disk
 from incus_actors.drivers.storage.sizes import (
-    BESIDE_BYTES_MAX,
     check_beside,
     enlarge,
     fit,
     own_size,
+    room,
     too_much,
     wanted_size,
 )
@@ -43,7 +42,6 @@ with lazy.imports():
     from incus_actors.drivers.storage.backup_trees import check_tree
     from incus_actors.drivers.storage.path_receiver import PathReceiver
 
-_METADATA = 256 << 10
 TAR_OPTIONS = ("--numeric-owner", "--xattrs", "--xattrs-include=*", "--acls")
 _NO_NEWS = ("--warning=no-file-changed", "--warning=no-file-shrank", "--warning=no-file-ignored", "--warning=no-xdev")
 
@@ -55,15 +53,9 @@ class PathStorage(PathTrees):
         """Return the limit of a volume's files; a disk has its size instead."""
         return 0 if volume.is_disk else wanted_size(volume)
 
-    def room(self, volume: VolumeSpec) -> int:
-        """Return what the tree of a volume may hold that is made of something else, 0: as much as there is.
-
-        A full one's copy needs a little more for its metadata; beside the disk of a virtual machine there are small files, and maybe its memory.
-        """
-        size = own_size(volume)
-        if size and volume.kind == "virtual-machine":
-            size += state_bytes(volume.config)
-        return size and size + size // 32 + (BESIDE_BYTES_MAX if volume.is_disk else _METADATA)
+    async def bound(self, volume: VolumeSpec, most_bytes: int) -> None:
+        """See Bounds."""
+        await self.limit(volume.pool, self.volume_path(volume), most_bytes)
 
     # --- volumes --------------------------------------------------------------------------------------------
 
@@ -196,7 +188,7 @@ class PathStorage(PathTrees):
             await self.limit(volume.pool, tree, 0)  # its `room` would stay when the disk is made larger
         elif size := self.quota(volume):
             await self.limit(volume.pool, tree, size)
-            most = self.room(volume) if strict else volume.most_bytes
+            most = room(volume) if strict else volume.most_bytes
             found = await self.measured(volume.pool, tree) if most else None
             if found is not None and found.used_bytes > most:
                 raise too_much(volume, found.used_bytes)
@@ -304,7 +296,7 @@ class PathStorage(PathTrees):
         if volume.is_disk:
             return (await on_pool((path / DISK_FILE).stat)).st_size
         found = await self.measured(volume.pool, path)
-        return found.used_bytes if found is not None and found.used_bytes > self.room(volume) else 0
+        return found.used_bytes if found is not None and found.used_bytes > room(volume) else 0
 
     @contextlib.asynccontextmanager
     async def readable(self, volume: VolumeSpec, snapshot: str) -> AsyncIterator[Path]:
@@ -358,8 +350,8 @@ class PathStorage(PathTrees):
         if kind == RAW:
             await write_disk(target / DISK_FILE, chunks, size_max=own_size(volume))
             return
-        if room := self.room(volume):
-            await self.limit(volume.pool, target, room)
+        if most := room(volume):
+            await self.limit(volume.pool, target, most)
         await take_part(volume, target, prefix, chunks)
 
     async def take_changes(self, chunks: AsyncIterator[bytes], target: Path) -> None:

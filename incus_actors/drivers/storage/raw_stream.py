@@ -19,6 +19,7 @@ _MAGIC = b"IAraw\0\0\1"
 _HEAD = struct.Struct("<8sQ")
 _PIECE = struct.Struct("<QI")
 _PIECE_BYTES = 256 << 10
+_ZEROS_AT_ONCE = 64  #: pieces
 _END = (1 << 64) - 1
 
 
@@ -34,7 +35,8 @@ async def read_disk(path: Path) -> AsyncGenerator[bytes, None]:
         at = 0
         while (found := await on_pool(_next_piece, descriptor, at, size)) is not None:
             offset, data = found
-            yield _PIECE.pack(offset, len(data)) + data
+            if data:
+                yield _PIECE.pack(offset, len(data)) + data
             at = offset + len(data)
         yield _PIECE.pack(_END, 0)
     except OSError as error:
@@ -44,8 +46,11 @@ async def read_disk(path: Path) -> AsyncGenerator[bytes, None]:
 
 
 def _next_piece(descriptor: int, at: int, size: int) -> tuple[int, bytes] | None:
-    """Return the next data from `at` on, None at the end; what is no hole but only zeros is left out too."""
-    while at < size:
+    """Return the next data from `at` on, None at the end; what is no hole but only zeros is left out too. After many of those it returns no data:
+    zfs-fuse knows no holes, and nobody can take a thread out of a petabyte of them."""
+    for _ in range(_ZEROS_AT_ONCE):
+        if at >= size:
+            return None
         try:
             at = os.lseek(descriptor, at, os.SEEK_DATA)
         except OSError as error:
@@ -59,7 +64,7 @@ def _next_piece(descriptor: int, at: int, size: int) -> tuple[int, bytes] | None
         if data.strip(b"\0"):
             return at, data
         at += len(data)
-    return None
+    return at, b""
 
 
 async def plain_to_raw(chunks: AsyncIterator[bytes], size: int) -> AsyncGenerator[bytes, None]:

@@ -22,6 +22,7 @@ from incus_actors.model.config_values import parse_size
 
 #: What a machine has beside its disk and its memory: variables of the firmware, TPM, templates.
 BESIDE_BYTES_MAX: Final = 64 << 20
+_METADATA_BYTES: Final = 256 << 10
 _ENTRY_BYTES: Final = 4 << 10
 CANNOT_SHRINK: Final = "Block volumes cannot be shrunk: Cannot be shrunk"
 
@@ -38,6 +39,17 @@ def wanted_size(volume: VolumeSpec) -> int:
 def own_size(volume: VolumeSpec) -> int:
     """Return the bytes of the `size` that a volume was given, 0 without one: it is as large as what it is made of."""
     return wanted_size(volume) if volume.config.get("size") else 0
+
+
+def room(volume: VolumeSpec) -> int:
+    """Return what the tree of a volume may hold that is made of something else, 0: as much as there is.
+
+    A full one's copy needs a little more for its metadata; beside the disk of a virtual machine there are small files, and maybe its memory.
+    """
+    size = own_size(volume)
+    if size and volume.kind == "virtual-machine":
+        size += state_bytes(volume.config)
+    return size and size + size // 32 + (BESIDE_BYTES_MAX if volume.is_disk else _METADATA_BYTES)
 
 
 def enlarge(volume: VolumeSpec, disk: Path, size: int) -> None:

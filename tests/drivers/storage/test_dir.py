@@ -272,6 +272,17 @@ async def test_what_comes_beside_the_disk_of_a_machine_has_an_end(storage: DirSt
             await receiver.keep()
 
 
+async def test_a_refresh_leaves_nothing_beside_the_disk_of_a_custom_volume(storage: DirStorage) -> None:
+    disk = VolumeSpec(POOL, "d", kind="custom", content="block", config={"size": "1MiB"})
+    volume = await storage.create_volume(disk)
+
+    async def bring(_snapshot: str, path: Path) -> None:
+        (path / "qemu.state").touch()
+
+    await refresh(storage, RefreshVolume(disk, (), bring))
+    assert [entry.name for entry in volume.iterdir()] == [DISK_FILE]
+
+
 def test_templates_have_an_end(tmp_path: Path) -> None:
     for number in range(TEMPLATES_MAX):
         write_template(tmp_path, f"t{number}", b"")

@@ -3,11 +3,14 @@
 from __future__ import annotations
 
 import os
+from pathlib import Path
+from unittest import mock
 
 import pytest
 from drivers_kit import stream
 
 from incus_actors.drivers.base import DriverError
+from incus_actors.drivers.storage import raw_stream
 from incus_actors.drivers.storage.raw_stream import read_disk, write_disk
 
 MIB = 1 << 20
@@ -78,3 +81,9 @@ async def test_a_damaged_stream_is_refused(tmp_path, damage, reason):
 async def test_a_missing_disk(tmp_path):
     with pytest.raises(DriverError, match="No such file"):
         await whole(read_disk(tmp_path / "none"))
+
+
+def test_no_thread_stays_in_endless_zeros():
+    """As in a disk on zfs-fuse, which knows no holes."""
+    with Path("/dev/zero").open("rb") as zeros, mock.patch("os.lseek", lambda _file, at, _whence: at):
+        assert raw_stream._next_piece(zeros.fileno(), 0, 1 << 32) == (16 * MIB, b"")

@@ -26,7 +26,7 @@ from incus_actors.drivers.storage.btrfs.pools import BtrfsPools
 from incus_actors.drivers.storage.generations import Generations
 from incus_actors.drivers.storage.pool_paths import KINDS
 from incus_actors.drivers.storage.pool_threads import on_pool, to_the_end
-from incus_actors.drivers.storage.sizes import too_much
+from incus_actors.drivers.storage.sizes import room, too_much
 from incus_actors.drivers.storage.specs import PoolSpec, Usage, VolumeSpec
 from incus_actors.durable import sync_directory
 from incus_actors.tasks import spawn
@@ -279,5 +279,5 @@ class BtrfsStorage(BtrfsPools):
         if form != BTRFS:
             await super().take_in(volume, form, chunks, target, before)
             return
-        limit = partial(self.limit, volume.pool, size=room) if (room := self.room(volume)) else None
+        limit = partial(self.limit, volume.pool, size=most) if (most := room(volume)) else None
         await streams.take_in(self.nested(target), chunks, target, limit, alone=bool(volume.most_bytes))

@@ -111,6 +111,10 @@ class ZfsStorage(ZfsPools):
                 raise too_much(volume, used) from None
             await self._limit(volume, used + _SETTLING_BYTES)
 
+    async def bound(self, volume: VolumeSpec, most_bytes: int) -> None:
+        """See Bounds."""
+        await tools.bound(self.dataset(volume), most_bytes)
+
     async def _image(self, pool: PoolSpec, image: ImageFiles, progress: Progress | None) -> str:
         """Return the snapshot that instances of an image are cloned from."""
         volume = VolumeSpec(pool, image.fingerprint, kind="image")

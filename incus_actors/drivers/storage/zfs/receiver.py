@@ -15,7 +15,7 @@ from incus_actors.drivers.storage import trees
 from incus_actors.drivers.storage.base import BACKUP, DISK_FILE, RAW, ROUND, TAR
 from incus_actors.drivers.storage.path_storage import take_tree
 from incus_actors.drivers.storage.raw_stream import write_disk
-from incus_actors.drivers.storage.sizes import own_size
+from incus_actors.drivers.storage.sizes import own_size, room
 from incus_actors.drivers.storage.specs import VolumeSpec
 from incus_actors.drivers.storage.zfs import tools
 from incus_actors.drivers.storage.zfs.lines import USERS
@@ -64,6 +64,10 @@ class ZfsReceiver:
         if self._form == RAW:
             await trees.empty_tree(self._path)
             await write_disk(self._path / DISK_FILE, chunks, size_max=self._size_max)
+        elif self._volume.is_disk and not self._moves:
+            await tools.bound(self._dataset, room(self._volume))
+            await take_tree(self._volume, self._path, self._form, snapshot, chunks)
+            await tools.bound(self._dataset, 0)
         else:
             await take_tree(self._volume, self._path, self._form, snapshot, chunks)
         if snapshot:

@@ -133,6 +133,11 @@ def _check_length(error: CommandError) -> None:
         raise BadRequestError(text, remedy="choose a shorter name") from error
 
 
+async def bound(dataset: str, most_bytes: int) -> None:
+    """Let a dataset hold so much at most, whatever its snapshots do; 0: any amount. Raises DriverError."""
+    await run("zfs", "set", f"refquota={most_bytes or 'none'}", dataset)
+
+
 async def below(dataset: str) -> list[str]:
     """Return the datasets below one, parents first. Raises DriverError."""
     text = await run("zfs", "list", "-H", "-r", "-t", "filesystem", "-o", "name", dataset)

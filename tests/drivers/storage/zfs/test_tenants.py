@@ -6,15 +6,20 @@ import asyncio
 import contextlib
 import os
 from collections.abc import Iterator
+from pathlib import Path
 
 import pytest
 from msgspec.structs import replace
 from zfs_kit import answering
 
+from incus_actors.actors.storage.messages import RefreshVolume, UndoRefresh
+from incus_actors.actors.storage.refresh import refresh, undo_refresh
 from incus_actors.drivers.base import DriverError
 from incus_actors.drivers.rootfs import RootfsOwners
+from incus_actors.drivers.storage import sizes
 from incus_actors.drivers.storage.base import TAR
 from incus_actors.drivers.storage.path_storage import tar_of
+from incus_actors.drivers.storage.specs import VolumeSpec
 from incus_actors.drivers.storage.zfs import driver as zfs_driver
 from incus_actors.drivers.storage.zfs.pools import ZFS
 from incus_actors.errors import BadRequestError, MemberError
@@ -97,3 +102,23 @@ async def test_names_that_are_too_long_together(driver, pool):
     for work in (driver.create_snapshot(volume, "s" * 250), driver.rename_volume(volume, custom(pool, "w" * 128))):
         with pytest.raises(BadRequestError, match="ZFS takes 255 characters"):
             await work
+
+
+async def test_the_tree_of_a_disk_has_an_end_while_others_write_there(driver, pool, tmp_path, monkeypatch):
+    monkeypatch.setattr(sizes, "BESIDE_BYTES_MAX", 1 << 20)
+    machine = VolumeSpec(pool, "m", kind="virtual-machine", config={"size": "1MiB", "size.state": "1KiB"})
+    much = os.urandom(16 << 20)
+    (tmp_path / "tree").mkdir()
+    (tmp_path / "tree/root.img").write_bytes(much)
+    async with driver.receiver(machine, TAR) as receiver:
+        with pytest.raises(DriverError, match="quota exceeded"):
+            await receiver.receive("s", tar_of(tmp_path / "tree"))
+
+    async def bring(_snapshot: str, path: Path) -> None:
+        (path / "coming").write_bytes(much)
+
+    path = await driver.create_volume(machine)
+    with pytest.raises(OSError, match="quota exceeded"):
+        await refresh(driver, RefreshVolume(machine, (), bring))
+    await undo_refresh(driver, UndoRefresh(machine, ()))
+    await bring("", path)  # it may be made larger

@@ -301,11 +301,20 @@ class ZfsPools(MountedPools):
         with contextlib.suppress(OSError):
             path.rmdir()
 
+    def _renew_mountpoint(self, path: Path) -> None:
+        """Take a dataset from all mount namespaces that were made while it was mounted: they keep it busy until the directory goes. Another one stays
+        in its place, by which `has_volume` knows of it."""
+        with contextlib.suppress(OSError):
+            path.rmdir()
+            path.mkdir(mode=0o700)
+
     async def _move(self, dataset: str, new: str, path: Path) -> None:
         """Give a dataset another name and place; it is mounted there afterwards."""
         old_path = Path(await tools.value(dataset, "mountpoint"))
         await self.unmount(dataset)
         if new != dataset:
+            if old_path.is_absolute():
+                await on_pool(self._renew_mountpoint, old_path)
             await tools.when_free("zfs", "rename", dataset, new)
         await on_pool(path.mkdir, mode=0o700, exist_ok=True)
         await tools.mounting("zfs", "set", f"mountpoint={path}", new)

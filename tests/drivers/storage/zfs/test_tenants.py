@@ -5,8 +5,10 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import os
+import subprocess
 from collections.abc import Iterator
 from pathlib import Path
+from subprocess import PIPE
 
 import pytest
 from msgspec.structs import replace
@@ -122,3 +124,18 @@ async def test_the_tree_of_a_disk_has_an_end_while_others_write_there(driver, po
         await refresh(driver, RefreshVolume(machine, (), bring))
     await undo_refresh(driver, UndoRefresh(machine, ()))
     await bring("", path)  # it may be made larger
+
+
+async def test_a_volume_that_another_mount_namespace_has_is_restored_and_renamed(driver, pool):
+    """Whoever makes one takes all mounts along, and zfs-fuse called the dataset busy for as long as he lived."""
+    volume, other = custom(pool, "v"), custom(pool, "w")
+    path = await driver.create_volume(volume)
+    (path / "f").write_text("one")
+    await driver.create_snapshot(volume, "s")
+    (path / "f").write_text("two")
+    with subprocess.Popen(["unshare", "--mount", "sh", "-c", "echo; read _"], stdin=PIPE, stdout=PIPE) as holder:
+        assert holder.stdout is not None
+        holder.stdout.readline()
+        await driver.restore_snapshot(volume, "s")
+        await driver.rename_volume(volume, other)
+    assert (driver.volume_path(other) / "f").read_text() == "one"

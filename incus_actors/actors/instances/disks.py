@@ -23,6 +23,7 @@ from incus_actors.drivers.storage.specs import PoolSpec, VolumeSpec
 from incus_actors.errors import ApiError, BadRequestError, MemberError, NotFoundError
 from incus_actors.model.phases import Phase
 from incus_actors.state.queries import instances as instance_queries
+from incus_actors.state.queries import plans as plan_queries
 from incus_actors.state.queries import projects as project_queries
 from incus_actors.state.queries import volumes as queries
 from incus_actors.state.queries.projects import owner_id
@@ -46,6 +47,13 @@ def is_volume(device: Mapping[str, str]) -> bool:
     return device.get("type") == "disk" and bool(device.get("pool")) and bool(device.get("source"))
 
 
+def is_refreshed(host: Host, row: VolumeRow) -> bool:
+    """Return whether a custom volume is neither the old nor the new one: a refresh is under way, or is yet to be taken back, with all that is written
+    until then."""
+    plan = plan_queries.about(host.database(), "volume", row.id)
+    return plan is not None and plan.kind == "volume.refresh"
+
+
 def _row(host: Host, project: str, device: Mapping[str, str]) -> VolumeRow:
     """Return the custom volume of a device. Raises BadRequestError with Incus' reasons."""
     database, pool = host.database(), device["pool"]
@@ -62,7 +70,7 @@ def _row(host: Host, project: str, device: Mapping[str, str]) -> VolumeRow:
         raise BadRequestError("Failed loading custom volume: Storage volume not found")
     if found[0].id in host.leaving_volumes:
         raise BadRequestError("Failed loading custom volume: It is being moved")
-    if found[0].id in host.replaced_volumes:
+    if found[0].id in host.replaced_volumes or is_refreshed(host, found[0]):
         raise BadRequestError("Failed loading custom volume: It is being restored or refreshed")
     return found[0]
 

@@ -42,7 +42,9 @@ class VolumeMigrationService:
 
     def check_source(self, address: VolumeAddress) -> VolumeRow:
         """Return the volume of this member that is to be sent. Raises NotFoundError, BadRequestError."""
-        return self._tools.find_here(address)
+        row = self._tools.find_here(address)
+        self._tools.check_whole(row)
+        return row
 
     async def send(self, row: VolumeRow, request: VolumePost, line: Line) -> None:
         """Send it, and return when the other server has it. Raises ApiError."""

@@ -16,7 +16,7 @@ from msgspec import Struct
 
 from incus_actors import lazy
 from incus_actors.actors.host import STORAGE_PATH, Host
-from incus_actors.actors.instances.disks import spec_of
+from incus_actors.actors.instances.disks import is_refreshed, spec_of
 from incus_actors.actors.plans.plans import Beginning, Plans
 from incus_actors.actors.runtime.ref import AskError
 from incus_actors.actors.runtime.system import ActorSystem
@@ -142,6 +142,11 @@ class VolumeTools:
         """Raise BadRequestError while a volume goes to another pool or project: what is done to it now would be left behind."""
         if row.id in self.host.leaving_volumes:
             raise BadRequestError(f'Storage volume "{row.name}" is being moved')
+
+    def check_whole(self, row: VolumeRow) -> None:
+        """Raise BadRequestError while a refresh has it: what is made of it now would keep a half that nobody has checked, and on ZFS the way back."""
+        if is_refreshed(self.host, row):
+            raise BadRequestError(f'Storage volume "{row.name}" is being refreshed')
 
     def snapshots(self, row: VolumeRow) -> list[SnapshotRow]:
         """Return the snapshots of a volume."""

@@ -8,6 +8,8 @@ import os
 import pytest
 from instance_kit import ignore, machines
 
+from incus_actors.drivers import rsync
+from incus_actors.drivers.base import DriverError
 from incus_actors.drivers.storage.specs import Usage
 from incus_actors.errors import BadRequestError, MemberError
 from incus_actors.model.instances import InstanceSnapshotsPost, InstanceStatePut
@@ -89,6 +91,29 @@ async def test_no_instance_starts_with_a_volume_that_is_being_replaced(machine, 
     with pytest.raises(MemberError, match=f"Cannot {how} custom volume used by running"):
         await doing()
     await end()
+
+
+async def test_nobody_has_a_volume_whose_refresh_is_yet_to_be_taken_back(machine, monkeypatch):
+    """On ZFS a snapshot or a reader puts that off; what an instance wrote meanwhile was lost."""
+
+    async def fails(*_given):
+        raise DriverError("not now")
+
+    cases, source = machine.volumes, VolumeSource(type="copy", name="w", pool="local", refresh=True)
+    monkeypatch.setattr(rsync, "renew", fails)
+    monkeypatch.setattr(machine.storage, "restore_snapshot", fails)
+    with pytest.raises(DriverError):
+        await cases.copies.refresh("local", "default", VolumesPost(name="v", source=source), ignore)
+    with pytest.raises(BadRequestError, match="being restored or refreshed"):
+        await machine.instances.life.change_state("default", "c1", START)
+    back = VolumesPost(name="w", source=VolumeSource(type="copy", name="v", pool="local", refresh=True))
+    for doing in (
+        cases.snapshots.create(at("v"), SnapshotsPost(name="t")),
+        cases.life.update(at("v"), VolumePut(restore="s")),
+        cases.copies.refresh("local", "default", back, ignore),
+    ):
+        with pytest.raises(BadRequestError, match="is being refreshed"):
+            await doing
 
 
 async def test_a_root_disk_that_grows_for_its_snapshot_counts_from_the_beginning(machine, monkeypatch):

@@ -7,6 +7,7 @@ configuration or certificates change; it must never drop an open connection beca
 from __future__ import annotations
 
 import asyncio
+import encodings.idna  # noqa: F401 - getaddrinfo would load it in the middle of the first request to listen
 import errno
 import grp
 import logging

@@ -11,6 +11,7 @@ import secrets
 import shutil
 import time
 from collections.abc import Mapping
+from contextlib import suppress
 from pathlib import Path
 
 from incus_actors.consensus.core.members.configuration import encode_configuration
@@ -152,6 +153,8 @@ def replace_database(
                 shutil.copy2(path, building / path.name)
                 with (building / path.name).open("rb") as copy:
                     os.fsync(copy.fileno())
+        with suppress(OSError):  # none, or no hard links here: the start lays another, at the cost of its first writes
+            os.link(directory / fmt.BALLAST_NAME, building / fmt.BALLAST_NAME)
         sync_directory(building)
         building.rename(directory.with_name(directory.name + ".new"))
         sync_directory(directory.parent)

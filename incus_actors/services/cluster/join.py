@@ -14,6 +14,7 @@ import os
 import sqlite3
 import uuid
 from collections.abc import Awaitable, Callable
+from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 from typing import TypeVar
 
@@ -209,12 +210,14 @@ class JoinService:
     async def _switch(self, answer: AcceptAnswer) -> None:
         """Exchange the database for an empty one that knows the cluster, and put the cluster certificate in place."""
         configuration = decode_configuration(answer.configuration.encode())
-        self._journal.write("switching", answer.member_id)
-        certificates.write_pair(
-            self._directory, certificates.CLUSTER, answer.cluster_certificate, answer.cluster_certificate_key
-        )
+
+        def begin() -> None:
+            self._journal.write("switching", answer.member_id)
+            pair = answer.cluster_certificate, answer.cluster_certificate_key
+            certificates.write_pair(self._directory, certificates.CLUSTER, *pair)
 
         def exchange() -> None:
+            begun.result()
             replace_database(
                 self._directory / "database",
                 cluster_id=uuid.UUID(answer.cluster_id).bytes,
@@ -223,7 +226,11 @@ class JoinService:
                 configuration=configuration,
             )
 
-        await self._hooks.restart_consensus(exchange)
+        with ThreadPoolExecutor(
+            1
+        ) as beside:  # while consensus stops; its end waits, so that nothing is undone before it is done
+            begun = beside.submit(begin)
+            await self._hooks.restart_consensus(exchange)
 
     async def _catch_up(self, member_id: int) -> None:
         """Wait until our own row has come to us through the log."""

@@ -6,6 +6,7 @@ from pathlib import Path
 
 import pytest
 
+from incus_actors.consensus.core.types import Configuration, Member, Role
 from incus_actors.consensus.storage import log_format as fmt
 from incus_actors.consensus.storage.bootstrap import (
     NotEmptyError,
@@ -99,3 +100,12 @@ def test_a_state_without_a_log_is_never_a_fresh_member(tmp_path: Path) -> None:
     (directory / "global-1.db").write_bytes(b"")
     with pytest.raises(NotEmptyError, match="lost its log"):
         create_standalone(directory, address="here")
+
+
+def test_a_joiner_keeps_its_ballast(tmp_path: Path) -> None:
+    directory = tmp_path / "database"
+    create_standalone(directory, address="here")
+    (directory / "ballast").write_bytes(b"room")
+    known = Configuration((Member(1, "one", Role.VOTER),))
+    aside = replace_database(directory, cluster_id=bytes(16), epoch=1, member_id=2, configuration=known)
+    assert (directory / "ballast").samefile(aside / "ballast")

@@ -371,3 +371,12 @@ async def test_a_routed_nic_has_addresses_of_a_network_that_it_is_not_on(
     await lxc_machine.driver.stop(spec, force=True)
     assert ip("neigh", "show", "proxy") == ip("-6", "neigh", "show", "proxy") == ""
     assert links() == {"par0", "par1"}
+
+
+async def test_a_name_that_the_kernel_refuses_leaves_nothing(lxc_machine: Machine, running: InstanceSpec) -> None:
+    """It had moved the interface by then: the pair stayed, and no later nic could be plugged in."""
+    with pytest.raises(DriverError):
+        await lxc_machine.driver.update_devices(replace(running, devices={"eth0": {**BRIDGED, "name": "all"}}))
+    assert links() == set()
+    await lxc_machine.driver.update_devices(running)
+    assert set(await interfaces(lxc_machine, running)) == {"eth0"}

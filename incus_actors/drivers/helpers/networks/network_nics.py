@@ -75,7 +75,14 @@ class Nics:
             )
             self._in_or_gone(self._ip.link_lookup(ifname=request["host_name"])[0], request, {})
         else:
-            self._in_or_gone(self._add_pair(request, parent, wanted), request, {})
+            end = {"name": request["host_name"], "mark": request["mark"]}
+            self._links.link_down(end)  # what a killed helper has left
+            try:
+                self._move_in(self._add_pair(request, parent, wanted), request, {})
+            except Exception:
+                # By this end: the kernel moves the other one before it refuses a name such as "all"
+                self._links.link_down(end)
+                raise
         return {}
 
     def _add_pair(self, request: Request, parent: int, wanted: dict[str, Any]) -> int:

@@ -53,10 +53,10 @@ async def set_apart(volume: VolumeSpec, path: Path) -> AsyncIterator[Path]:
         return
     closed = path / _APART
     await trees.remove_tree(closed)
-    await on_pool(_move_all, path, closed / "tree")
+    await trees.moving(_move_all, path, closed / "tree")
     yield closed / "tree"
     await check_tree(volume, closed / "tree")
-    await on_pool(_move_all, closed / "tree", path)
+    await trees.moving(_move_all, closed / "tree", path)
     await check_tree(volume, path)  # closes its top, and removes `closed`
 
 

@@ -10,6 +10,7 @@ import ctypes
 import errno
 import os
 import uuid
+from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
@@ -35,7 +36,12 @@ def unfinished(parent: Path, kind: str = INCOMING) -> Path:
 async def move(path: Path, target: Path) -> None:
     """Rename into another directory. In each file system one such rename goes on at a time, and root of an instance can have his own wait: for
     a large directory of his that is being listed. Raises OSError."""
-    await asyncio.get_running_loop().run_in_executor(_movers, path.rename, target)
+    await moving(Path.rename, path, target)
+
+
+async def moving(work: Callable[[Path, Path], object], path: Path, target: Path) -> None:
+    """Do work that consists of such renames, in the threads that may wait for them."""
+    await asyncio.get_running_loop().run_in_executor(_movers, work, path, target)
 
 
 async def remove_tree(path: Path) -> None:

@@ -102,7 +102,7 @@ class InstanceMigrationService:
             )
         return Departing(record, snapshot, post.instance_only or bool(snapshot))
 
-    async def send(self, departing: Departing, line: Line) -> None:
+    async def send(self, departing: Departing, line: Line, caller: Caller | None = None) -> None:
         """Send it, and return when the other server has it. Raises ApiError."""
         record = departing.record
         index = await self._backups.description(record, alone=departing.alone)
@@ -113,7 +113,7 @@ class InstanceMigrationService:
         )
         row = root_volume(self._host.database(), record)
         shown = {_NAMES.get(name, name): value for name, value in index.items()}
-        await self._migrator.send(Parcel(row, header, shown, departing.snapshot), line)
+        await self._migrator.send(Parcel(row, header, shown, departing.snapshot), line, caller)
 
     # --- from another server --------------------------------------------------------------------------------
 

@@ -122,7 +122,7 @@ class InstanceRequests:
         """Return how an instance gets another name, or goes to another member, pool, project or server."""
         life, moves = self._cases.life, self._cases.moves
         if post.migration and not (target or post.pool or post.project):  # within this cluster a move says where
-            return self._send(project, name, post)
+            return self._send(project, name, post, caller)
         if post.migration or target:
             move = await moves.check(project, name, post, target, caller)
             work = partial(moves.move, move, caller=caller)
@@ -131,13 +131,13 @@ class InstanceRequests:
         rename = partial(life.rename, project, name, post.name, caller)
         return silent("Renaming instance", rename, _about(project, name))
 
-    def _send(self, project: str, name: str, post: InstancePost, snapshot: str = "") -> Transfer:
+    def _send(self, project: str, name: str, post: InstancePost, caller: Caller, snapshot: str = "") -> Transfer:
         """Send an instance to another server, or one `snapshot` as an instance."""
         migrations = self._cases.migrations
         departing = migrations.check_source(project, name, post, snapshot)
         return Transfer(
             "Transferring snapshot" if snapshot else "Migrating instance",
-            lambda line, _report: migrations.send(departing, line),
+            lambda line, _report: migrations.send(departing, line, caller),
             _about(project, name, snapshot),
             receiver(post.target),
         )
@@ -195,7 +195,7 @@ class InstanceRequests:
     ) -> Job | Transfer:
         """Return how a snapshot gets another name, or goes to another server as an instance."""
         if post.migration:
-            return self._send(project, name, InstancePost(migration=True, target=post.target), snapshot)
+            return self._send(project, name, InstancePost(migration=True, target=post.target), caller, snapshot)
         snapshots = self._cases.snapshots
         snapshots.check_rename(project, name, snapshot, post.name)
         rename = partial(snapshots.rename, project, name, snapshot, post.name, caller)

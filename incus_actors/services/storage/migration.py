@@ -31,6 +31,7 @@ from incus_actors.drivers.storage.pool_threads import on_pool
 from incus_actors.drivers.storage.specs import VolumeSpec
 from incus_actors.drivers.storage.volume_frames import Unpacking
 from incus_actors.errors import ApiError, BadRequestError, MemberError, NotImplementedHereError
+from incus_actors.model.caller import Caller
 from incus_actors.model.migration import WHOLE, Header, OfferedSnapshot, Outcome, refusal
 from incus_actors.services.storage import refresh as refreshes
 from incus_actors.services.storage.refresh import CountingWire, receive
@@ -81,10 +82,11 @@ class VolumeMigrator:
 
     # --- sending --------------------------------------------------------------------------------------------
 
-    async def send(self, parcel: Parcel, line: Line) -> None:
-        """Send it, and return when the other side has it all. Raises MemberError with its reason, DriverError."""
+    async def send(self, parcel: Parcel, line: Line, caller: Caller | None = None) -> None:
+        """Send it when it is the caller's turn, and return when the other side has it all: until then the pool keeps a moment of the volume,
+        which no limit counts. Raises MemberError with its reason, DriverError."""
         try:
-            async with _hearing(line.control):
+            async with self._host.packing.turn(caller), _hearing(line.control):
                 await line.control.send(self._offer(parcel).encode())
                 wanted = await _header(line.control)
                 await self._agree(parcel, line.files)
@@ -214,7 +216,8 @@ class Arrival(Struct):
             return
         stream = Unpacking(_chunks(self.line.files))
         head = await stream.head()
-        if head.form != self.form or set(head.items) != {"", *(one.name for one in self.wanted)}:
+        if head.form != self.form or sorted(head.items) != sorted(["", *(one.name for one in self.wanted)]):
+            # Each once: every item has a quota of its own
             raise MemberError("The source sends something else than was agreed on")
         await storage.ask(ReceiveVolume(volume, head.form, stream.parts()), deadline_s=WORK_S)
         if await self.line.files.receive() is not None:

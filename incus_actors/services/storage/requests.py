@@ -115,7 +115,7 @@ class VolumeRequests:
             row = cases.migrations.check_source(address)
             return Transfer(
                 "Migrating storage volume",
-                lambda line, _report: cases.migrations.send(row, post, line),
+                lambda line, _report: cases.migrations.send(row, post, line, caller),
                 _about(address.pool, address.project, address.name),
                 receiver(post.target),
             )

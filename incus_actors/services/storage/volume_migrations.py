@@ -46,7 +46,7 @@ class VolumeMigrationService:
         self._tools.check_whole(row)
         return row
 
-    async def send(self, row: VolumeRow, request: VolumePost, line: Line) -> None:
+    async def send(self, row: VolumeRow, request: VolumePost, line: Line, caller: Caller | None = None) -> None:
         """Send it, and return when the other server has it. Raises ApiError."""
         found = [] if request.volume_only else [one for one in self._tools.snapshots(row) if not one.phase]
         header = Header(snapshots=tuple(OfferedSnapshot(one.name, second(one.created_at)) for one in found), size=0)
@@ -72,7 +72,7 @@ class VolumeMigrationService:
                 for one in found
             ],
         }
-        await self._migrator.send(Parcel(row, header, index), line)
+        await self._migrator.send(Parcel(row, header, index), line, caller)
 
     # --- from another server --------------------------------------------------------------------------------
 

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import contextlib
 import os
 
 import pytest
@@ -11,8 +12,10 @@ from instance_kit import ignore, machines, served
 from memory_kit import MachineDriver, QueueWire
 from msgspec.structs import replace
 
+from incus_actors.actors.host import PACKING_MAX
 from incus_actors.drivers.base import DriverError, RunStatus
 from incus_actors.drivers.instances import InstanceDrivers
+from incus_actors.drivers.storage.volume_frames import Head
 from incus_actors.errors import ApiError, BadRequestError, MemberError
 from incus_actors.model.caller import Caller
 from incus_actors.model.instances import InstancePost, InstanceSource, InstancesPost
@@ -21,11 +24,12 @@ from incus_actors.model.resources import ProjectPut
 from incus_actors.model.volumes import SnapshotsPost, VolumePost, VolumeSource, VolumesPost
 from incus_actors.services.projects.contents import ProjectContents
 from incus_actors.services.projects.projects import ProjectService
-from incus_actors.services.storage import migration
+from incus_actors.services.storage import migration, streams
 from incus_actors.services.storage.migration import Line, VolumeMigrator
 from incus_actors.services.storage.volume_tools import VolumeAddress
 from incus_actors.state.queries import instances as queries
 from incus_actors.state.queries import plans as plan_queries
+from incus_actors.tasks import spawn
 
 pytestmark = pytest.mark.skipif(os.geteuid() != 0, reason="unpacks images with owners: run as root")
 
@@ -376,3 +380,27 @@ async def test_a_refresh_that_was_kept_waiting_does_not_find_the_next_instance_i
     )
     assert isinstance(taken, ApiError)
     assert content(second, "theirs") == "x"
+
+
+async def test_a_stream_has_each_item_once(pair, monkeypatch):
+    """Each was kept until the end, with a quota of its own."""
+    first, second = pair
+    monkeypatch.setattr(streams, "Head", lambda form, items: Head(form, items * 2))
+    _, taken = await migrate(first, second, posted("c2"), limited=True)
+    assert "something else than was agreed on" in str(taken)
+
+
+async def test_a_tenant_sends_only_a_few_at_a_time(pair):
+    """For as long as he likes the pool keeps a moment of each, which no limit counts."""
+    first, _ = pair
+    away, caller = first.instances.migrations, Caller("tls", "a", "@", projects=frozenset({"default"}), trusted=True)
+    departing = away.check_source("default", "c1", InstancePost(migration=True))
+    ours, theirs = QueueWire.pair()
+    async with contextlib.AsyncExitStack() as turns:
+        for _ in range(PACKING_MAX):
+            await turns.enter_async_context(first.host.packing.turn(caller))
+        sending = spawn(away.send(departing, Line(ours, ours), caller), name="send")
+        offer = spawn(theirs.receive(), name="offer")
+        assert not (await asyncio.wait([offer], timeout=0.2))[0]
+    assert await offer
+    sending.cancel()

@@ -191,6 +191,8 @@ class CopySender:
                 one.chain.snapshots = {**own, **others_of[instance_id]}
                 one.chain.accompany(others)
                 one.attached, one.taken = others, its.taken & followers[instance_id].keys()
+                one.volume_ids = its.ids
+                one.rests = one.is_refreshed(host.database())
                 one.chain.assign({who: row for who, row in followers[instance_id].items() if who not in its.taken})
                 kept[instance_id] = one
         gone = [one.chain for one in self._kept.values() if one not in kept.values()]
@@ -235,7 +237,7 @@ class CopySender:
     async def _capture_due(self) -> None:
         now_ms, pools = raw_ms(), dict[str, list[Kept]]()
         for kept in self._kept.values():
-            if kept.leaves or now_ms < kept.looked_ms + kept.aim_ms - EARLY_MS:
+            if kept.leaves or kept.rests or now_ms < kept.looked_ms + kept.aim_ms - EARLY_MS:
                 continue
             if any(not one.sending and one.due_ms <= now_ms for one in kept.chain.followers.values()):
                 pools.setdefault(kept.pool.name, []).append(kept)
@@ -268,6 +270,10 @@ class CopySender:
             names[name].chain.left(await generations.there(pool))
         for name, kept in names.items():
             kept.problem = found.failed.get(name, "")
+            if name in found.made and kept.is_refreshed(self._host.database()):  # that has only just begun
+                kept.problem, kept.chain.anew = "It is being refreshed", True
+                await generations.drop(pool, [name])
+                continue
             if not kept.problem:  # else it is due at once, however seldom its copies follow
                 kept.looked_ms = looked_ms
             if name in found.made:

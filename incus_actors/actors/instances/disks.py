@@ -70,7 +70,8 @@ def _row(host: Host, project: str, device: Mapping[str, str]) -> VolumeRow:
         raise BadRequestError("Failed loading custom volume: Storage volume not found")
     if found[0].id in host.leaving_volumes:
         raise BadRequestError("Failed loading custom volume: It is being moved")
-    if found[0].id in host.replaced_volumes or is_refreshed(host, found[0]):
+    # The plan of a refresh outlasts a crash
+    if found[0].id in host.replaced_volumes or plan_queries.refreshes(database, "volume", found[0].id):
         raise BadRequestError("Failed loading custom volume: It is being restored or refreshed")
     return found[0]
 

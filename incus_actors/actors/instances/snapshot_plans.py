@@ -76,6 +76,11 @@ def check_no_plan(host: Host, instance_id: int) -> None:
         check_free(True, EXCLUSIVE[plan.kind])
 
 
+def check_whole(host: Host, instance_id: int) -> None:
+    """Raise the same while an instance is being refreshed: its volume is neither the old nor the new one, and whoever asks for it would wait."""
+    check_free(plan_queries.refreshes(host.database(), "instance", instance_id), EXCLUSIVE["instance.refresh"])
+
+
 def check_idle(host: Host, record: InstanceRecord) -> None:
     """Raise BadRequestError likewise, and also while the instance is being made or removed."""
     check_no_plan(host, record.id)

@@ -175,7 +175,7 @@ class Updates:
         except NotFoundError:
             return ""  # it is another member's now
         try:
-            if stopping or record.phase:
+            if stopping or record.phase or plans.refreshes(self._host.database(), "instance", record.id):
                 return ""  # its next start looks at all of them
             problem = await self.settle_disk(record)
             if self._host.status(record) not in (RunStatus.RUNNING, RunStatus.FROZEN):
@@ -208,6 +208,8 @@ class Updates:
         record = self._host.record(instance_id)
         if stopping and self._host.status(record) is RunStatus.STOPPED:
             raise DriverError("The instance is being stopped or restarted")
+        if plans.refreshes(self._host.database(), "instance", instance_id):  # one that begins now waits for us
+            raise DriverError("The instance is being refreshed")
         async with self._host.driver.paused(self._host.status_spec(record)):
             await work()
 

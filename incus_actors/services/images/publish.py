@@ -13,6 +13,7 @@ from datetime import datetime
 from pathlib import Path
 
 from incus_actors.actors.host import STORAGE_PATH, Host
+from incus_actors.actors.instances.snapshot_plans import check_whole
 from incus_actors.actors.runtime.system import ActorSystem
 from incus_actors.actors.storage.messages import ActivateVolume, VolumeUsage
 from incus_actors.drivers.base import ProgressReport, RunStatus
@@ -108,6 +109,7 @@ class PublishService:
     @contextlib.asynccontextmanager
     async def _tree(self, record: InstanceRecord, snapshot: str) -> AsyncIterator[Path]:
         """Give the place of the files for as long as the block lasts: `rootfs/`, `metadata.yaml`, `templates/`."""
+        check_whole(self._host, record.id)
         volume = self._host.volume_of(record)
         await self._system.ref(STORAGE_PATH).ask(ActivateVolume(volume), deadline_s=60)
         async with self._host.storage[volume.pool.driver].readable(volume, snapshot) as path:
@@ -133,6 +135,7 @@ class PublishService:
             progress = ProgressReport(done, min(99, done * 100 // size_bytes) if size_bytes else None, speed)
             report(STAGE, progress.percent, speed, progress_text("Image pack", progress))
         if still:
+            check_whole(self._host, record.id)
             self._check_stopped(record)
 
 

@@ -12,7 +12,7 @@ from msgspec import Struct
 
 from incus_actors.actors.host import STORAGE_PATH, Host
 from incus_actors.actors.instances.disks import spec_of
-from incus_actors.actors.instances.snapshot_plans import check_no_plan
+from incus_actors.actors.instances.snapshot_plans import check_whole
 from incus_actors.actors.runtime.system import ActorSystem
 from incus_actors.actors.storage.messages import ActivateVolume, CopyVolume, ReceiveVolume
 from incus_actors.drivers.base import RunStatus
@@ -29,7 +29,6 @@ from incus_actors.services.instances.origins import Origin
 from incus_actors.services.instances.sources import CopySource, find_source
 from incus_actors.services.progress import Report, counter
 from incus_actors.services.storage.streams import StreamRequest, VolumeFetcher, VolumeSender
-from incus_actors.state.queries import plans
 from incus_actors.state.queries.instance_snapshots import InstanceSnapshotRow
 from incus_actors.state.queries.instances import InstanceRecord
 from incus_actors.state.transactions import instance_snapshots as transactions
@@ -77,9 +76,8 @@ class InstanceCopyService:
 
     def _check_whole(self, source: CopySource) -> None:
         """Raise BadRequestError while the original is being refreshed: its volume is neither the old nor the new one."""
-        plan = plans.about(self._host.database(), "instance", source.record.id)
-        if source.snapshot is None and plan is not None and plan.kind == "instance.refresh":
-            check_no_plan(self._host, source.record.id)
+        if source.snapshot is None:
+            check_whole(self._host, source.record.id)
 
     async def _fill(self, volume: VolumeSpec, source: CopySource, report: Report) -> None:
         """Bring the bytes into the new volume, a clone where the pool can, else a stream, with all snapshots."""

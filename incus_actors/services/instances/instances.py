@@ -67,7 +67,7 @@ from incus_actors.state.transactions.instances import InstanceChange
 from incus_actors.tasks import let_others
 
 with lazy.imports():
-    from incus_actors.actors.instances.snapshot_plans import check_idle
+    from incus_actors.actors.instances.snapshot_plans import check_idle, check_whole
     from incus_actors.services.instances.backups.backup_index import shown as shown_backup
     from incus_actors.services.instances.shapes import Seen, editable, patched, show, show_in_list
 
@@ -187,6 +187,7 @@ class InstanceService:
         record = self.record(project, name)
         if record.phase:
             raise NotFoundError("Instance not found")
+        check_whole(self._host, record.id)
         volume = self._host.volume_of(record)
         try:
             await self._system.ref(STORAGE_PATH).ask(ActivateVolume(volume), deadline_s=ACTIVATE_S)

@@ -115,7 +115,7 @@ class RebuildService:
         """Raises ApiError."""
         no_snapshots = snapshot_transactions.none_of(record.id)  # some may have been made meanwhile
         with self._plans.new("instance.rebuild", record.id, keys) as plan:
-            here = transactions.still_here(record.id, record.node_id)
+            here = transactions.still_theirs(record.id, record.node_id, record.project_id)
             await self._plans.begin(
                 plan, replace(here, guards=(*here.guards, no_snapshots)), refusals=_refusals(contents)
             )

@@ -7,16 +7,17 @@ that has the target; must never touch one that runs.
 from __future__ import annotations
 
 from collections.abc import Iterable, Sequence
+from pathlib import Path
 
 from incus_actors.actors.host import Host, source_of
-from incus_actors.actors.instances.snapshot_plans import Refresh, check_idle
+from incus_actors.actors.instances.snapshot_plans import Refresh, check_idle, check_whole
 from incus_actors.actors.plans.plans import Plans
 from incus_actors.actors.runtime.ref import AskError
 from incus_actors.actors.runtime.system import ActorSystem
 from incus_actors.actors.storage.messages import Bring
 from incus_actors.actors.storage.plans import SNAPSHOTS
 from incus_actors.drivers.base import RunStatus
-from incus_actors.errors import BadRequestError, MemberError
+from incus_actors.errors import BadRequestError, MemberError, NotFoundError
 from incus_actors.model.caller import Caller
 from incus_actors.model.instances import InstancesPost
 from incus_actors.services.instances.copies import taken_over
@@ -59,7 +60,13 @@ class InstanceRefreshService:
         source = find_source(self._host.database(), project, post, caller)
         if source.record.id == target.id:
             raise BadRequestError("An instance can't be refreshed from itself")
-        bring = self._files.of(source.volume, "", counter(target.name, report))
+        files = self._files.of(source.volume, "", counter(target.name, report))
+
+        async def bring(snapshot: str, path: Path) -> None:
+            check_whole(self._host, source.record.id)
+            await files(snapshot, path)
+            check_whole(self._host, source.record.id)
+
         snapshots: Sequence[InstanceSnapshotRow] | None = None if post.source.instance_only else source.snapshots
         if snapshots and post.source.refresh_exclude_older:
             snapshots = without_older(self._snapshots.rows(target), snapshots)
@@ -74,6 +81,8 @@ class InstanceRefreshService:
     ) -> None:
         """Do it; `snapshots` None: it keeps its own. Raises ApiError; then its files are what they were, but snapshots that the source
         has made anew may have gone."""
+        here = transactions.still_theirs(target.id, target.node_id, target.project_id)
+        self._host.check(here.guards, {"moved": NotFoundError("Instance not found")})  # its source may have taken long
         self.check(target)
         gone, new = ([], []) if snapshots is None else differences(self._snapshots.rows(target), snapshots)
         self._host.check(taken_over(target, new).guards)
@@ -81,7 +90,6 @@ class InstanceRefreshService:
         await self._drop(target, (one for one in gone if one.name in replaced))
         details = {SNAPSHOTS: "/".join(one.name for one in new)}
         with self._plans.new("instance.refresh", target.id, details) as plan:
-            here = transactions.still_here(target.id, target.node_id)
             await self._plans.begin(plan, here, plan_transactions.snapshots_alone(target.id))
             try:
                 await self._plans.run(plan, Refresh(bring, lambda record: taken_over(record, new)))

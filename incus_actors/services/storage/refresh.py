@@ -162,12 +162,15 @@ class VolumeRefreshService:
     async def refresh(
         self, row: VolumeRow, snapshots: Iterable[SnapshotRow | NewSnapshot] | None, bring: Bring
     ) -> None:
-        """Bring a volume of this member up to date; `snapshots` None: it keeps its own. Raises BadRequestError, MemberError,
+        """Bring a volume of this member up to date; `snapshots` None: it keeps its own. Raises NotFoundError, BadRequestError, MemberError,
         DriverError; then it is what it was, except for snapshots that the source has no more or has made anew."""
-        self._tools.check_idle(row)
-        self._tools.check_stays(row)
-        with self._tools.replacing(row, "refresh"):
-            await self._refresh(row, snapshots, bring)
+        now = queries.by_id(self._tools.host.database(), row.id)  # its source may have taken long
+        if now is None or (now.project_id, now.name, now.node_id) != (row.project_id, row.name, row.node_id):
+            raise NotFoundError(NOT_FOUND)
+        self._tools.check_idle(now)
+        self._tools.check_stays(now)
+        with self._tools.replacing(now, "refresh"):
+            await self._refresh(now, snapshots, bring)
 
     async def _refresh(
         self, row: VolumeRow, snapshots: Iterable[SnapshotRow | NewSnapshot] | None, bring: Bring

@@ -30,6 +30,7 @@ from incus_actors.model import config_keys
 from incus_actors.model.caller import Caller
 from incus_actors.model.transaction import Outcome, Transaction
 from incus_actors.services.projects import guard as project_guard
+from incus_actors.state.queries import plans as plan_queries
 from incus_actors.state.queries import projects
 from incus_actors.state.queries import storage as pool_queries
 from incus_actors.state.queries import volumes as queries
@@ -163,6 +164,8 @@ class VolumeTools:
         """Raise BadRequestError while something is under way."""
         if row.phase:
             raise BadRequestError(f'Storage volume "{row.name}" is busy ({row.phase.name.lower()})')
+        if plan_queries.refreshes(self.host.database(), "volume", row.id):
+            raise BadRequestError(f'Storage volume "{row.name}" is busy (refreshing)')
 
     def member_id(self, name: str) -> int:
         """Return the id of a member by name. Raises NotFoundError."""

@@ -324,6 +324,8 @@ class VolumeService:
         check_may_use(caller, tools.project_name(project))
         row = tools.find_here(address)
         self.check_free(post.pool or address.pool, project, post.name)
+        if row.id in tools.host.replaced_volumes:  # before that has a plan, or without one
+            raise BadRequestError(f'Storage volume "{row.name}" is being restored or refreshed')
         if tools.running_users(row):
             raise MemberError("Volume is still in use by running instances")
         if tools.project_id(project) != row.project_id and queries.uses(tools.host.database(), pool=row.pool).of(row):

@@ -95,6 +95,13 @@ def about(db: Reader, subject: str, subject_id: int) -> PlanRow | None:
     return next(iter(_load(db, f"{subject}_id = ?", (subject_id,), subject)), None)
 
 
+def refreshes(db: Reader, subject: str, subject_id: int) -> bool:
+    """Return whether an instance or a volume is being refreshed, or that is being taken back: its files are neither the old nor the new ones,
+    and their sender says for how long."""
+    plan = about(db, subject, subject_id)
+    return plan is not None and plan.kind == f"{subject}.refresh"
+
+
 def phases(db: Reader, subject: str) -> dict[int, Phase]:
     """Return what is done to objects that can't be used meanwhile, by id."""
     if not there(db):

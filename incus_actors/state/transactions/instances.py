@@ -145,6 +145,12 @@ def still_here(instance_id: int, node_id: int) -> Transaction:
     return Transaction((), (here(instance_id, node_id),))
 
 
+def still_theirs(instance_id: int, node_id: int, project_id: int) -> Transaction:
+    """Return the same for work that was asked for long ago: who asked may have no say in the project that it is in now."""
+    theirs = Guard("SELECT project_id FROM instances WHERE id = ?", (instance_id,), ((project_id,),), "moved")
+    return Transaction((), (here(instance_id, node_id), theirs))
+
+
 def set_keys(
     instance_id: int, node_id: int, keys: Mapping[str, str | None], *, last_used_at: str | None = None
 ) -> Transaction:

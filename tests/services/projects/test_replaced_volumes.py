@@ -4,14 +4,20 @@ from __future__ import annotations
 
 import asyncio
 import os
+from functools import partial
+from types import SimpleNamespace
+from unittest.mock import AsyncMock
 
 import pytest
 from instance_kit import ignore, machines
 
-from incus_actors.drivers import rsync
+from incus_actors.actors.copies.kept import Kept, still_instance
+from incus_actors.actors.copies.sender import CopySender
+from incus_actors.domain.generations import Chain
 from incus_actors.drivers.base import DriverError
+from incus_actors.drivers.storage.generations import Captured
 from incus_actors.drivers.storage.specs import Usage
-from incus_actors.errors import BadRequestError, MemberError
+from incus_actors.errors import BadRequestError, ConflictError, MemberError, NotFoundError
 from incus_actors.model.instances import InstanceSnapshotsPost, InstanceStatePut
 from incus_actors.model.volumes import SnapshotsPost, VolumePost, VolumePut, VolumeSource, VolumesPost
 from incus_actors.tasks import spawn
@@ -140,3 +146,64 @@ async def test_a_profile_that_names_a_volume_at_the_end_of_its_move_makes_no_two
         )
     await end()
     assert [one.name for one in await machine.volumes.life.all_of("local", "default", "custom")] == ["v", "v/s", "x"]
+
+
+async def test_a_volume_is_busy_during_its_refresh_also_after_a_crash(machine, monkeypatch):
+    """A move took along what was half refreshed, and left two volumes."""
+    cases, source = machine.volumes, VolumeSource(type="copy", name="w", pool="local", refresh=True)
+    doing = cases.copies.refresh("local", "default", VolumesPost(name="v", source=source), ignore)
+    end = await held(monkeypatch, machine.storage, "clone_tree", doing)
+    machine.host.replaced_volumes.clear()  # only its plan is left
+    with pytest.raises(BadRequestError, match="refreshing"):
+        await cases.copies.move(at("v"), VolumePost(name="x"), ignore)
+    with pytest.raises(BadRequestError, match="being restored or refreshed"):
+        await machine.instances.life.change_state("default", "c1", START)
+    await end()
+
+
+async def test_a_refresh_that_was_kept_waiting_leaves_a_renamed_volume_alone(machine):
+    """It looked for instances that use the old name."""
+    cases = machine.volumes
+    row = cases.tools.find(at("v"))
+    await cases.life.rename(at("v"), VolumePost(name="x"))
+    await machine.instances.life.change_state("default", "c1", START)
+    with pytest.raises(NotFoundError):
+        await cases.copies._refreshes.refresh(row, None, nothing)
+
+
+async def nothing(_snapshot, _path):
+    """Bring no change."""
+
+
+async def test_nor_an_instance_that_is_in_another_project_by_now(machine):
+    cases = machine.instances
+    record = cases.life.record("default", "c1")
+    await machine.execute("INSERT INTO projects (id, name) VALUES (77, 'theirs')")
+    await machine.execute("UPDATE instances SET project_id = 77")
+    with pytest.raises(NotFoundError):
+        await cases.refreshes.refresh(record, None, nothing)
+    with pytest.raises(ConflictError):
+        await cases.rebuilder._run(record, {}, None)
+
+
+async def test_nobody_waits_for_the_refresh_of_an_instance_nor_keeps_a_half_of_it(machine, monkeypatch):
+    """Its copies followed: after a takeover it had no root file system."""
+    cases = machine.instances
+    record = cases.life.record("default", "c1")
+    (machine.volume("c1") / "rootfs").mkdir(exist_ok=True)
+    end = await held(monkeypatch, machine.storage, "clone_tree", cases.refreshes.refresh(record, None, nothing))
+    async with asyncio.timeout(10):
+        with pytest.raises(BadRequestError, match="busy"):
+            await cases.access.delete_file(("default", "c1"), "/x")
+        with pytest.raises(DriverError, match="being refreshed"):
+            await still_instance(cases.life._system, record.id)(partial(asyncio.sleep, 0))
+
+    async def capture(_pool, subjects):
+        return Captured([subjects[0].new], {})
+
+    generations = SimpleNamespace(capture=capture, drop=AsyncMock())
+    sender = CopySender(SimpleNamespace(database=machine.host.database, generations=lambda _pool: generations), None)
+    kept = Kept(record, machine.host.volume_of(record), Chain("1-a", 0, "x", set()))
+    await sender.capture([kept])
+    assert (kept.chain.own, generations.drop.call_count) == (set(), 1)
+    await end()

@@ -49,7 +49,10 @@ def room(volume: VolumeSpec) -> int:
     size = own_size(volume)
     if size and volume.kind == "virtual-machine":
         size += state_bytes(volume.config)
-    return size and size + size // 32 + (BESIDE_BYTES_MAX if volume.is_disk else _METADATA_BYTES)
+    spare = BESIDE_BYTES_MAX if volume.is_disk else _METADATA_BYTES
+    if volume.kind == "custom":  # a tenant may have a thousand small ones
+        spare = min(spare, size + 4 * _METADATA_BYTES)
+    return size and size + size // 32 + spare
 
 
 def enlarge(volume: VolumeSpec, disk: Path, size: int) -> None:

@@ -9,6 +9,7 @@ import pytest
 
 from incus_actors.drivers.images import metadata
 from incus_actors.drivers.storage.backup_trees import check_tree, set_apart
+from incus_actors.drivers.storage.sizes import room
 from incus_actors.drivers.storage.specs import PoolSpec, VolumeSpec
 from incus_actors.errors import BadRequestError, NotFoundError
 
@@ -41,3 +42,8 @@ async def test_a_volume_never_holds_what_a_refresh_has_brought_unchecked(tmp_pat
         assert [(one.name, one.stat().st_mode & 0o777) for one in tmp_path.iterdir()] == [(".refreshing", 0o700)]
     found = sorted(str(one.relative_to(tmp_path)) for one in tmp_path.rglob("*"))
     assert found == ["metadata.yaml", "rootfs", "rootfs/kept"]
+
+
+def test_a_small_disk_has_little_room() -> None:
+    """A thousand of 1 MiB, each with a refresh that is held open, could take 130 GiB."""
+    assert room(VolumeSpec(PoolSpec("p"), "v", kind="custom", content="block", config={"size": "1MiB"})) < 4 << 20

@@ -47,13 +47,6 @@ def is_volume(device: Mapping[str, str]) -> bool:
     return device.get("type") == "disk" and bool(device.get("pool")) and bool(device.get("source"))
 
 
-def is_refreshed(host: Host, row: VolumeRow) -> bool:
-    """Return whether a custom volume is neither the old nor the new one: a refresh is under way, or is yet to be taken back, with all that is written
-    until then."""
-    plan = plan_queries.about(host.database(), "volume", row.id)
-    return plan is not None and plan.kind == "volume.refresh"
-
-
 def _row(host: Host, project: str, device: Mapping[str, str]) -> VolumeRow:
     """Return the custom volume of a device. Raises BadRequestError with Incus' reasons."""
     database, pool = host.database(), device["pool"]

@@ -90,7 +90,6 @@ class VolumeBackupService:
         """Make the archive. Raises MemberError, DriverError."""
         tools = self._tools
         row = tools.find_here(address)
-        tools.check_whole(row)
         if row.content == "iso":
             raise MemberError(f'{CREATE}Volume of content type "iso" cannot be backed up')
         found = () if post.volume_only else tuple(one for one in tools.snapshots(row) if not one.phase)

@@ -161,7 +161,6 @@ class VolumeCopyService:
         tools.check_idle(row)
         found = [s for s in tools.snapshots(row) if not s.phase]
         if not snapshot:
-            tools.check_whole(row)
             return _Copy(row, None, () if source.volume_only else tuple(found))
         for candidate in found:
             if candidate.name == snapshot:

@@ -86,7 +86,6 @@ class VolumeSnapshotService:
         """Keep a volume of this member as it is now. Raises ConflictError, DriverError."""
         tools = self._tools
         row = tools.find_here(address)
-        tools.check_whole(row)
         expires_at = post.expires_at
         if expires_at is None:
             expires_at = expiry(row.config.get("snapshots.expiry", ""), self._now())

@@ -42,9 +42,7 @@ class VolumeMigrationService:
 
     def check_source(self, address: VolumeAddress) -> VolumeRow:
         """Return the volume of this member that is to be sent. Raises NotFoundError, BadRequestError."""
-        row = self._tools.find_here(address)
-        self._tools.check_whole(row)
-        return row
+        return self._tools.find_here(address)
 
     async def send(self, row: VolumeRow, request: VolumePost, line: Line, caller: Caller | None = None) -> None:
         """Send it, and return when the other server has it. Raises ApiError."""

@@ -16,7 +16,7 @@ from msgspec import Struct
 
 from incus_actors import lazy
 from incus_actors.actors.host import STORAGE_PATH, Host
-from incus_actors.actors.instances.disks import is_refreshed, spec_of
+from incus_actors.actors.instances.disks import spec_of
 from incus_actors.actors.plans.plans import Beginning, Plans
 from incus_actors.actors.runtime.ref import AskError
 from incus_actors.actors.runtime.system import ActorSystem
@@ -144,11 +144,6 @@ class VolumeTools:
         if row.id in self.host.leaving_volumes:
             raise BadRequestError(f'Storage volume "{row.name}" is being moved')
 
-    def check_whole(self, row: VolumeRow) -> None:
-        """Raise BadRequestError while a refresh has it: what is made of it now would keep a half that nobody has checked, and on ZFS the way back."""
-        if is_refreshed(self.host, row):
-            raise BadRequestError(f'Storage volume "{row.name}" is being refreshed')
-
     def snapshots(self, row: VolumeRow) -> list[SnapshotRow]:
         """Return the snapshots of a volume."""
         return queries.snapshots(self.host.database(), [row.id]).get(row.id, [])
@@ -164,8 +159,9 @@ class VolumeTools:
         """Raise BadRequestError while something is under way."""
         if row.phase:
             raise BadRequestError(f'Storage volume "{row.name}" is busy ({row.phase.name.lower()})')
+        # What is made of it now would keep a half that nobody has checked, and on ZFS the way back
         if plan_queries.refreshes(self.host.database(), "volume", row.id):
-            raise BadRequestError(f'Storage volume "{row.name}" is busy (refreshing)')
+            raise BadRequestError(f'Storage volume "{row.name}" is being refreshed')
 
     def member_id(self, name: str) -> int:
         """Return the id of a member by name. Raises NotFoundError."""

@@ -299,7 +299,6 @@ class VolumeService:
 
     async def _restore(self, row: VolumeRow, snapshot: str) -> None:
         tools = self._tools
-        tools.check_whole(row)
         with tools.replacing(row, "restore"):
             if not any(one.name == snapshot and not one.phase for one in tools.snapshots(row)):
                 raise MemberError("Snapshot not found")

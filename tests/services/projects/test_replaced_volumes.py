@@ -14,6 +14,7 @@ from instance_kit import ignore, machines
 from incus_actors.actors.copies.kept import Kept, still_instance
 from incus_actors.actors.copies.sender import CopySender
 from incus_actors.domain.generations import Chain
+from incus_actors.drivers import rsync
 from incus_actors.drivers.base import DriverError
 from incus_actors.drivers.storage.generations import Captured
 from incus_actors.drivers.storage.specs import Usage
@@ -154,7 +155,7 @@ async def test_a_volume_is_busy_during_its_refresh_also_after_a_crash(machine, m
     doing = cases.copies.refresh("local", "default", VolumesPost(name="v", source=source), ignore)
     end = await held(monkeypatch, machine.storage, "clone_tree", doing)
     machine.host.replaced_volumes.clear()  # only its plan is left
-    with pytest.raises(BadRequestError, match="refreshing"):
+    with pytest.raises(BadRequestError, match="is being refreshed"):
         await cases.copies.move(at("v"), VolumePost(name="x"), ignore)
     with pytest.raises(BadRequestError, match="being restored or refreshed"):
         await machine.instances.life.change_state("default", "c1", START)

@@ -26,6 +26,7 @@ if TYPE_CHECKING:
 SERVER = "server"
 CLUSTER = "cluster"
 VALIDITY_DAYS = 3650
+_KEY_CHARACTERS_MAX = 512
 _BEGIN = "-----BEGIN CERTIFICATE-----"
 _END = "-----END CERTIFICATE-----"
 
@@ -80,6 +81,29 @@ def _general_name(host: str) -> GeneralName:
         return x509.IPAddress(ip_address(host))
     except ValueError:
         return x509.DNSName(host)
+
+
+def written_anew(certificate: str, key: str) -> tuple[str, str]:
+    """Return a stranger's pair if it is of the kind that `make_certificate` makes. Raises ValueError. With others he would choose how long a handshake
+    takes, or have OpenSSL ask the terminal for a password."""
+    from cryptography import x509
+    from cryptography.hazmat.primitives import serialization
+    from cryptography.hazmat.primitives.asymmetric import ec
+
+    if len(key) > _KEY_CHARACTERS_MAX or len(certificate) > 8 * _KEY_CHARACTERS_MAX:
+        raise ValueError("too long")
+    try:
+        shown = x509.load_pem_x509_certificate(certificate.encode())
+        secret = serialization.load_pem_private_key(key.encode(), None)
+        fits = shown.public_key() == secret.public_key()
+        signs = shown.extensions.get_extension_for_class(x509.BasicConstraints).value.ca
+    except Exception as error:  # those of cryptography have no common base
+        raise ValueError(f"unreadable: {error}") from error
+    if signs or not fits or not isinstance(secret, ec.EllipticCurvePrivateKey):
+        raise ValueError("of another kind")
+    pem = serialization.Encoding.PEM
+    plain = secret.private_bytes(pem, serialization.PrivateFormat.TraditionalOpenSSL, serialization.NoEncryption())
+    return shown.public_bytes(pem).decode(), plain.decode()
 
 
 def make_certificate(host: str, *, small: bool = False) -> tuple[str, str]:

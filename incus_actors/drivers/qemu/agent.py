@@ -149,8 +149,12 @@ class Agent:
         self._refill: asyncio.TimerHandle | None = None
 
     def _opened(self) -> tuple[AgentConnector, aiohttp.ClientSession]:
+        """Raises BadRequestError MISSING without keys that OpenSSL takes: they may have come with a saved state."""
         if self._connector is None or self._session is None:
-            self._connector = AgentConnector(self._address, trust(self._keys))
+            try:
+                self._connector = AgentConnector(self._address, trust(self._keys))
+            except OSError as error:
+                raise BadRequestError(MISSING) from error
             timeout = aiohttp.ClientTimeout(total=None, sock_connect=CONNECT_S)
             self._session = aiohttp.ClientSession(
                 connector=self._connector, timeout=timeout, auto_decompress=False, cookie_jar=aiohttp.DummyCookieJar()

@@ -22,6 +22,7 @@ from incus_actors.drivers.qemu.layout import Layout, layout_of
 from incus_actors.drivers.qemu.monitor import ask
 from incus_actors.drivers.qemu.tree import read
 from incus_actors.drivers.storage.pool_threads import on_pool
+from incus_actors.security.certificates import written_anew
 
 if TYPE_CHECKING:
     from incus_actors.drivers.qemu.hypervisor import Hypervisor
@@ -51,10 +52,17 @@ async def remembered(hypervisor: Hypervisor, spec: InstanceSpec, keys: Path) -> 
 
 
 def put_keys(keys: Path, known: Remembered) -> None:
-    """Write the keys to where both ends of the talk with an agent have theirs."""
+    """Write the keys to where both ends of the talk with an agent have theirs. Raises DriverError, and writes none, unless they are like ours."""
+    texts: dict[str, str] = {}
+    try:
+        for end in ("server", "agent"):
+            pair = f"{end}.crt", f"{end}.key"
+            texts.update(zip(pair, written_anew(*(known.keys.get(name, "") for name in pair)), strict=True))
+    except ValueError as error:
+        raise DriverError("Its saved state is damaged") from error
     keys.mkdir(mode=0o700, parents=True, exist_ok=True)
-    for name in _KEYS:
-        (keys / name).write_text(known.keys.get(name, ""))
+    for name, text in texts.items():
+        (keys / name).write_text(text)
         (keys / name).chmod(0o600)
     (keys / "complete").touch()
 

@@ -9,10 +9,12 @@ from pathlib import Path
 
 import msgspec
 import pytest
+from cryptography.hazmat.primitives import serialization
 
 from incus_actors.drivers.base import DriverError
 from incus_actors.drivers.qemu import memory
 from incus_actors.drivers.qemu.layout import Layout
+from incus_actors.security.certificates import make_certificate
 
 
 @pytest.mark.skipif(shutil.which("qemu-img") is None, reason="needs qemu-img")
@@ -31,3 +33,22 @@ def test_a_saved_state_names_no_other_file(tmp_path: Path) -> None:
     for options in (("-o", "data_file=other"), ("-b", "other", "-F", "raw")):
         with pytest.raises(DriverError, match="damaged"):
             opened(*options)
+
+
+def test_its_keys_are_like_ours(tmp_path: Path) -> None:
+    """The daemon signs with them, on its event loop: with RSA of 40,000 bits for a minute."""
+    certificate, key = make_certificate("server", small=True)
+    locked = serialization.load_pem_private_key(key.encode(), None).private_bytes(
+        serialization.Encoding.PEM, serialization.PrivateFormat.PKCS8, serialization.BestAvailableEncryption(b"x")
+    )
+
+    def put(own: str) -> None:
+        keys = {"server.crt": certificate, "server.key": own, "agent.crt": certificate * 2, "agent.key": key}
+        memory.put_keys(tmp_path, memory.Remembered(Layout("", 1, 1, 1, {}, {}), keys))
+
+    for other in ("", key + " " * 1000, locked.decode(), make_certificate("other")[1]):
+        with pytest.raises(DriverError, match="damaged"):
+            put(other)
+    assert list(tmp_path.iterdir()) == []
+    put(key)
+    assert (tmp_path / "agent.crt").read_text() == certificate

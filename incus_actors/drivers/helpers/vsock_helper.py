@@ -235,8 +235,8 @@ class Device:
 
     def send(self, host_port: int, guest_port: int, what: int, data: bytes, flags: int, taken: int) -> None:
         """Queue a packet for the machine."""
-        if what == RESET and len(self.waiting) >= 2 * WAITING_MAX:
-            return  # answers to a flood
+        if len(self.waiting) >= 2 * WAITING_MAX:
+            return  # answers to a flood: nothing is read for the machine from half of that on
         head = PACKET.pack(HOST, self.cid, host_port, guest_port, len(data), STREAM, what, flags, WINDOW, taken)
         self.waiting.append(head + data)
         self.deliver()
@@ -415,3 +415,5 @@ def main() -> None:
         serve(sys.argv[1], *map(int, sys.argv[2:5]))
     except (KeyboardInterrupt, BrokenPipeError, ConnectionResetError, TimeoutError):
         return  # QEMU has gone, or never came
+    except (BrokenMachineError, IndexError, ValueError, TypeError, ZeroDivisionError, struct.error) as error:
+        sys.exit(f"the virtual socket in {sys.argv[1]} ends: {error!r}")  # its log is the daemon's

@@ -18,6 +18,7 @@ from incus_actors.drivers.child import Child, helper_argv
 from incus_actors.drivers.lxc.disks import is_there
 from incus_actors.drivers.qemu import vsock
 from incus_actors.drivers.qemu.disks import directories, serial
+from incus_actors.drivers.qemu.logs import OF_COMPANIONS
 from incus_actors.model.config_values import is_true
 
 #: Debian 12 has it beside QEMU, later ones in a package of its own.
@@ -34,9 +35,9 @@ async def begin(spec: InstanceSpec, run: Path, *, kernel_vsock: bool) -> list[Ch
         for name, device in directories(spec).items():
             if not await is_there({**device, "source": f"{device['source']}/."}):
                 raise DriverError(f'Failed to start device "{name}": its source is missing, or no directory')
-            found.append(_listening(run / f"{serial(name)}.sock", _server(name, device)))
+            found.append(_listening(spec, run / f"{serial(name)}.sock", _server(name, device)))
         if any(device.get("type") == "tpm" for device in spec.devices.values()):
-            found.append(_listening(run / "tpm.sock", _tpm(spec)))
+            found.append(_listening(spec, run / "tpm.sock", _tpm(spec)))
         if not kernel_vsock:
             found.append(await vsock.begin(run))
     except BaseException:
@@ -51,13 +52,14 @@ def end(companions: list[Child]) -> None:
         companion.kill()
 
 
-def _listening(path: Path, argv: list[str]) -> Child:
-    """Start a program that finds a listening socket as the descriptor that _FD in its arguments stands for."""
-    with socket.socket(socket.AF_UNIX) as link:
+def _listening(spec: InstanceSpec, path: Path, argv: list[str]) -> Child:
+    """Start a program that finds a listening socket as the descriptor that _FD in its arguments stands for. What it says its machine can have it say
+    for ever, so that is nothing for the daemon's log."""
+    with socket.socket(socket.AF_UNIX) as link, (spec.instance_dir / OF_COMPANIONS).open("ab") as log:
         link.bind(str(path))
         link.listen(1)
         argv = helper_argv("called_helper", str(FIRST_S), _FD, *argv)
-        return Child([word.replace(_FD, str(link.fileno())) for word in argv], pass_fds=(link.fileno(),))
+        return Child([word.replace(_FD, str(link.fileno())) for word in argv], pass_fds=(link.fileno(),), stderr=log)
 
 
 def _server(name: str, device: Mapping[str, str]) -> list[str]:

@@ -84,7 +84,7 @@ class QemuDriver(Migrating, ExitWatches[RunningMachine]):
         self._hypervisor = Hypervisor(directory, lambda: bool(self._running or self._starting))
         self._files = lazy.built(MachineFiles)
         self._consoles = lazy.built(Consoles)
-        self._logs = LogKeeper()
+        self._logs = LogKeeper(directory / "libvirt/log/qemu")
         self.info: DriverInfo = self.host.info
 
     def availability(self) -> Availability:
@@ -185,6 +185,7 @@ class QemuDriver(Migrating, ExitWatches[RunningMachine]):
         await self._consoles.end(spec.instance_dir)
         await hotplug.ended(self._helper, spec)
         shutil.rmtree(self._run(spec), ignore_errors=True)
+        self._logs.end(spec)
         (spec.instance_dir / "agent.iso").unlink(missing_ok=True)
 
     async def stop(

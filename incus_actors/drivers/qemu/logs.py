@@ -9,6 +9,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import os
+import shutil
 from pathlib import Path
 from typing import Final
 
@@ -20,12 +21,16 @@ BYTES_KEPT: Final = 1 << 20
 CONSOLE: Final = "console.log"
 #: `incus info --show-log` fails without it. It stays empty: why QEMU doesn't start is in the answer to the start.
 OF_QEMU: Final = "qemu.log"
+#: Beside the instance, for administrators, as they name paths of the host: what its last QEMU has said, and what its companions say.
+LAST_WORDS: Final = "qemu-last.log"
+OF_COMPANIONS: Final = "companions.log"
 
 
 class LogKeeper:
     """Looks at the logs of running machines from time to time; at none when there are none."""
 
-    def __init__(self) -> None:
+    def __init__(self, of_libvirt: Path) -> None:
+        self._of_libvirt = of_libvirt  #: where it has each QEMU complain: of whatever its machine does wrong, each time
         self._files: set[Path] = set()
         self._timer: asyncio.TimerHandle | None = None
 
@@ -38,14 +43,25 @@ class LogKeeper:
         path = spec.log_dir / CONSOLE
         with contextlib.suppress(FileNotFoundError):
             path.replace(path.with_suffix(".log.old"))
+        (spec.instance_dir / OF_COMPANIONS).unlink(missing_ok=True)
         for file in (path, spec.log_dir / OF_QEMU):
             file.touch(mode=0o600)
 
     def follow(self, spec: InstanceSpec) -> None:
-        """Keep the log of a running machine short from now on."""
-        self._files.add(spec.log_dir / CONSOLE)
+        """Keep the logs of a running machine short from now on."""
+        self._files |= {spec.log_dir / CONSOLE, spec.instance_dir / OF_COMPANIONS, self._complaints(spec)}
         if self._timer is None:
             self._timer = asyncio.get_running_loop().call_later(EVERY_S, self._look)
+
+    def end(self, spec: InstanceSpec) -> None:
+        """A machine has ended: libvirt would keep what its QEMU has said for ever."""
+        with contextlib.suppress(FileNotFoundError):
+            shorten(self._complaints(spec))
+            shutil.copyfile(self._complaints(spec), spec.instance_dir / LAST_WORDS)
+        self._complaints(spec).unlink(missing_ok=True)
+
+    def _complaints(self, spec: InstanceSpec) -> Path:
+        return self._of_libvirt / f"{spec.disk_name}.log"
 
     def rest(self) -> None:
         """No machine runs."""

@@ -91,12 +91,12 @@ async def _drop_strange(path: Path, directories: Collection[str], files: Collect
         known = entry.name in directories if stat.S_ISDIR(mode) else entry.name in files and stat.S_ISREG(mode)
         if not known:
             await trees.remove_tree(Path(entry.path))
-        elif entry.name == "templates":
-            await on_pool(_drop_strange_templates, entry.path)
+        elif entry.name in ("templates", "tpm"):
+            await on_pool(_drop_special, entry.path)
 
 
-def _drop_strange_templates(directory: str) -> None:
-    """Leave no links, pipes and devices. Directories stay, as images may have them: nobody looks into those."""
+def _drop_special(directory: str) -> None:
+    """Leave no links, pipes and devices: swtpm would wait at a pipe, and libvirtd with it. Directories stay, as images may have them: nobody looks into those."""
     for entry in list(os.scandir(directory)):
         if not (entry.is_file(follow_symlinks=False) or entry.is_dir(follow_symlinks=False)):
             Path(entry.path).unlink()

@@ -192,7 +192,20 @@ def test_a_machine_that_writes_nonsense_loses_its_device(
     machine.outward.give(0, length, flags=flags, following=following)
     assert machine.device.wait(20) == 1
     assert machine.device.stderr is not None
-    assert b"BrokenMachineError" in machine.device.stderr.read()
+    (said,) = machine.device.stderr.readlines()
+    assert b"BrokenMachineError" in said
+
+
+def test_answers_that_a_machine_does_not_take_have_an_end(machine: Machine) -> None:
+    link = machine.connect()
+    port = machine.hear()[1]
+    for _ in range(2000):
+        machine.say(7, port)  # how much room is there?
+    for _ in range(1000):
+        machine.hear()
+    machine.say(REQUEST, 22)
+    assert sum(1 for _ in iter(lambda: machine.hear()[0], RESET)) < 100
+    link.close()
 
 
 def test_the_device_ends_with_its_machine(machine: Machine) -> None:

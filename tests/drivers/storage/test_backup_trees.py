@@ -47,3 +47,13 @@ async def test_a_volume_never_holds_what_a_refresh_has_brought_unchecked(tmp_pat
 def test_a_small_disk_has_little_room() -> None:
     """A thousand of 1 MiB, each with a refresh that is held open, could take 130 GiB."""
     assert room(VolumeSpec(PoolSpec("p"), "v", kind="custom", content="block", config={"size": "1MiB"})) < 4 << 20
+
+
+async def test_no_pipe_comes_as_the_state_of_a_tpm(tmp_path: Path) -> None:
+    """swtpm waited at it, and libvirtd, which all machines share, was ended for not answering."""
+    (tmp_path / "root.img").touch()
+    (tmp_path / "tpm").mkdir()
+    (tmp_path / "tpm/.lock").touch()
+    os.mkfifo(tmp_path / "tpm/tpm2-00.permall")
+    await check_tree(VolumeSpec(PoolSpec("p"), "v1", kind="virtual-machine"), tmp_path)
+    assert [one.name for one in (tmp_path / "tpm").iterdir()] == [".lock"]

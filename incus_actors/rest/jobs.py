@@ -45,7 +45,8 @@ def start(
     """Return the operation that does `work`. `token`: the request came with its secret, so that the work is for whoever made that."""
     requestor = caller(request) if token is None or token.caller is None else token.caller
     operation = _started(request, work, project, requestor)
-    operation.open_to_others = token is not None or isinstance(work, Transfer)
+    is_open = isinstance(work, Transfer) or (isinstance(work, Job) and work.open_to_others)
+    operation.open_to_others = token is not None or is_open
     return operation
 
 

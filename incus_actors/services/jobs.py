@@ -27,12 +27,14 @@ _SECRET: Final = re.compile(r"[0-9a-f]{64}")
 
 class Job(Struct, frozen=True):
     """`description` is what users read; `run` does it and returns what there is to tell of the result; `resources`: URLs of what it is
-    about, by kind. `may_cancel`: whoever may do it may have it stopped on its way, and then everything is as before."""
+    about, by kind. `may_cancel`: whoever may do it may have it stopped on its way, and then everything is as before. `open_to_others`: a server
+    of the caller's choosing says what is written, and when."""
 
     description: str
     run: Callable[[Report], Awaitable[Mapping[str, Any] | None]]
     resources: dict[str, list[str]] = {}
     may_cancel: bool = False
+    open_to_others: bool = False
 
 
 def silent(description: str, work: Callable[[], Awaitable[object]], resources: dict[str, list[str]]) -> Job:

@@ -137,11 +137,13 @@ Bring = Callable[[str, Path], Awaitable[None]]
 
 class RefreshVolume(Struct, frozen=True):
     """Bring a volume up to date: `bring` gives it what each of `snapshots` holds, the oldest first, and in the end what the other
-    volume holds now. Each of them is kept as a snapshot. After a failure UndoRefresh makes it what it was."""
+    volume holds now. Each of them is kept as a snapshot. After a failure UndoRefresh makes it what it was. `new`: it is being made,
+    and this ends when its asker gives up."""
 
     volume: VolumeSpec
     snapshots: Sequence[str]
     bring: Bring
+    new: bool = False
 
 
 class UndoRefresh(Struct, frozen=True):

@@ -132,6 +132,7 @@ class StorageActor(Actor):
                 return Later(_answer(self._of_pool(message)))
         work = self._of_snapshot(message) or self._of_volume(message)
         makes = isinstance(message, CreateVolume | CopyVolume | ReceiveVolume)  # nobody wants what was given up
+        makes = makes or (isinstance(message, RefreshVolume) and message.new)
         return self.unhandled(message) if work is None else Later(_answer(work), for_asker=makes)
 
     async def _of_pool(self, message: CreatePool | UpdatePool | DeletePool | PoolUsage | SearchPool) -> object:

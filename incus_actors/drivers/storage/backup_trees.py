@@ -17,7 +17,7 @@ from incus_actors.drivers.helpers.storage.subvolumes_helper import MARK
 from incus_actors.drivers.rootfs import MARKER as OWNERS
 from incus_actors.drivers.storage import trees
 from incus_actors.drivers.storage.base import DISK_FILE
-from incus_actors.drivers.storage.pool_threads import on_pool
+from incus_actors.drivers.storage.pool_threads import on_pool, to_the_end
 from incus_actors.drivers.storage.specs import VolumeSpec
 from incus_actors.drivers.templates import MARKER as TRIGGER
 
@@ -53,10 +53,10 @@ async def set_apart(volume: VolumeSpec, path: Path) -> AsyncIterator[Path]:
         return
     closed = path / _APART
     await trees.remove_tree(closed)
-    await trees.moving(_move_all, path, closed / "tree")
+    await to_the_end(trees.moving(_move_all, path, closed / "tree"))
     yield closed / "tree"
     await check_tree(volume, closed / "tree")
-    await trees.moving(_move_all, closed / "tree", path)
+    await to_the_end(trees.moving(_move_all, closed / "tree", path))
     await check_tree(volume, path)  # closes its top, and removes `closed`
 
 

@@ -153,7 +153,7 @@ class InstanceRequests:
         rebuilder = self._cases.rebuilder
         image = await rebuilder.check(project, name, post, caller)
         rebuild = partial(rebuilder.rebuild, (project, name), image, caller=caller)
-        return Job("Rebuilding instance", rebuild, _about(project, name))
+        return Job("Rebuilding instance", rebuild, _about(project, name), open_to_others=bool(post.source.server))
 
     def change_state(self, project: str, name: str, put: InstanceStatePut, caller: Caller) -> Job:
         """Return how an instance is started, stopped, restarted, frozen or unfrozen."""

@@ -212,7 +212,7 @@ class Arrival(Struct):
         if self.form in ("", WHOLE):
             await storage.ask(CreateVolume(volume), deadline_s=WORK_S)
             names = [one.name for one in self.wanted]
-            await storage.ask(RefreshVolume(volume, names, self.bring(after)), deadline_s=WORK_S)
+            await storage.ask(RefreshVolume(volume, names, self.bring(after), new=True), deadline_s=WORK_S)
             return
         stream = Unpacking(_chunks(self.line.files))
         head = await stream.head()

@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import os
+from unittest.mock import AsyncMock
 
 import pytest
 from files_kit import check_strange_files, strange_files
@@ -13,6 +14,7 @@ from memory_kit import MachineDriver, QueueWire
 from msgspec.structs import replace
 
 from incus_actors.actors.host import PACKING_MAX
+from incus_actors.drivers import rsync
 from incus_actors.drivers.base import DriverError, RunStatus
 from incus_actors.drivers.instances import InstanceDrivers
 from incus_actors.drivers.storage.volume_frames import Head
@@ -22,6 +24,8 @@ from incus_actors.model.instances import InstancePost, InstanceSource, Instances
 from incus_actors.model.migration import WHOLE, Outcome
 from incus_actors.model.resources import ProjectPut
 from incus_actors.model.volumes import SnapshotsPost, VolumePost, VolumeSource, VolumesPost
+from incus_actors.services.instances.rebuild import RebuildPost
+from incus_actors.services.instances.requests import InstanceRequests
 from incus_actors.services.projects.contents import ProjectContents
 from incus_actors.services.projects.projects import ProjectService
 from incus_actors.services.storage import migration, streams
@@ -404,3 +408,27 @@ async def test_a_tenant_sends_only_a_few_at_a_time(pair):
         assert not (await asyncio.wait([offer], timeout=0.2))[0]
     assert await offer
     sending.cancel()
+
+
+async def test_a_creation_by_rsync_ends_when_it_is_cancelled(pair, monkeypatch):
+    """Its undoing waited for the sender, who had lost his rights and was hung up on only afterwards."""
+    first, second = pair
+    reached, offer = asyncio.Event(), VolumeMigrator._offer
+
+    async def silent(*_given, **_named):
+        reached.set()
+        await asyncio.Event().wait()
+
+    monkeypatch.setattr(VolumeMigrator, "_offer", lambda *arguments: replace(offer(*arguments), ours=()))
+    monkeypatch.setattr(rsync, "receive", silent)
+    task = spawn(migrate(first, second, posted("c2")), name="migrate")
+    await reached.wait()
+    task.cancel()
+    assert (await asyncio.wait([task], timeout=10))[0]
+    assert plan_queries.plans(second.database) == []
+
+
+async def test_a_rebuild_from_another_server_ends_with_the_rights_of_who_asked(pair, monkeypatch):
+    cases, post = pair[0].instances, RebuildPost(source=InstanceSource(type="image", server="https://theirs"))
+    monkeypatch.setattr(cases.rebuilder, "check", AsyncMock())
+    assert (await InstanceRequests(cases).rebuild("default", "c1", post, None)).open_to_others

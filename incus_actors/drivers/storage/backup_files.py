@@ -12,6 +12,7 @@ import contextlib
 import os
 import re
 import shutil
+import uuid
 from collections.abc import AsyncGenerator, Callable, Collection, Iterator, Mapping, Sequence
 from pathlib import Path
 
@@ -24,7 +25,7 @@ from incus_actors.drivers.disk_room import with_room
 from incus_actors.drivers.images.archive import DECOMPRESSORS, DEFAULT_LIMITS, sniff
 from incus_actors.drivers.poured import Poured
 from incus_actors.drivers.storage.pool_threads import on_pool
-from incus_actors.drivers.storage.raw_stream import plain_to_raw
+from incus_actors.drivers.storage.raw_stream import open_disk, plain_to_raw
 from incus_actors.durable import sync_directory
 from incus_actors.errors import BadRequestError
 from incus_actors.model.config_values import parse_compression
@@ -85,12 +86,17 @@ def compressor(algorithm: str) -> list[str] | None:
 
 
 async def write_archive(
-    path: Path, items: Sequence[FileItem | TreeItem], algorithm: str, told: Callable[[int], None] | None = None
+    path: Path,
+    items: Sequence[FileItem | TreeItem],
+    algorithm: str,
+    told: Callable[[int], None] | None = None,
+    check: Callable[[], None] = lambda: None,
 ) -> None:
-    """Write an archive, complete and on the disk or not at all; `told` gets the size of each piece before it is packed. Raises DriverError."""
+    """Write an archive, complete and on the disk or not at all; `told` gets the size of each piece before it is packed. Raises DriverError,
+    and what `check` raises just before it gets its name."""
     command = compressor(algorithm)
     path.parent.mkdir(mode=0o700, parents=True, exist_ok=True)
-    temporary = path.with_name(f"{path.name}.new")
+    temporary = path.with_name(f"{uuid.uuid4().hex}.new")  # no backup is called so
     try:
         with temporary.open("xb") as file:
             os.fchmod(file.fileno(), 0o600)
@@ -102,12 +108,15 @@ async def write_archive(
                         await asyncio.to_thread(file.write, chunk)
             file.flush()
             await asyncio.to_thread(os.fsync, file.fileno())
+        check()
         temporary.rename(path)
         await asyncio.to_thread(sync_directory, path.parent)
     except OSError as error:
         raise DriverError(f"Failed to write the backup: {error.strerror or error}") from error
     finally:
         temporary.unlink(missing_ok=True)
+        with contextlib.suppress(OSError):  # it has this one, or others
+            path.parent.rmdir()
 
 
 async def remove_archive(path: Path) -> None:
@@ -156,7 +165,7 @@ async def bytes_of(data: bytes) -> AsyncGenerator[bytes, None]:
 
 async def plain_file(path: Path) -> AsyncGenerator[bytes, None]:
     """Yield a file. Raises OSError."""
-    file = await on_pool(path.open, "rb")
+    file = await on_pool(open, path, "rb", opener=open_disk)
     try:
         while chunk := await on_pool(file.read, commands.CHUNK_BYTES):
             yield chunk

@@ -8,11 +8,13 @@ from __future__ import annotations
 
 import errno
 import os
+import stat
 import struct
 from collections.abc import AsyncGenerator, AsyncIterator
 from pathlib import Path
 
 from incus_actors.drivers.base import DriverError
+from incus_actors.drivers.storage.base import DISK_FILE
 from incus_actors.drivers.storage.pool_threads import on_pool
 
 _MAGIC = b"IAraw\0\0\1"
@@ -23,10 +25,24 @@ _ZEROS_AT_ONCE = 64  #: pieces
 _END = (1 << 64) - 1
 
 
+def open_disk(path: Path | str, flags: int = os.O_RDONLY) -> int:
+    """Return the descriptor of a disk. That in a volume's tree is a plain file: the name of the volume may be one of files by now, where a tenant
+    has put a link, a node or a pipe. Raises OSError."""
+    if Path(path).name != DISK_FILE:
+        return os.open(path, flags | os.O_CLOEXEC)
+    found = os.open(path, os.O_PATH | os.O_NOFOLLOW | os.O_CLOEXEC)
+    try:
+        if not stat.S_ISREG(os.fstat(found).st_mode):
+            raise OSError(errno.EINVAL, "The disk is no plain file", str(path))
+        return os.open(f"/proc/self/fd/{found}", flags | os.O_CLOEXEC)
+    finally:
+        os.close(found)
+
+
 async def read_disk(path: Path) -> AsyncGenerator[bytes, None]:
     """Yield a file or device. Raises DriverError."""
     try:
-        descriptor = await on_pool(os.open, path, os.O_RDONLY | os.O_CLOEXEC)
+        descriptor = await on_pool(open_disk, path)
     except OSError as error:
         raise DriverError(f"Failed to read {path}: {error.strerror}") from error
     try:

@@ -16,6 +16,7 @@ from incus_actors.drivers.base import DriverError
 from incus_actors.drivers.images.base import ImageFiles
 from incus_actors.drivers.storage.base import BLOCK_SIZE_DEFAULT, DISK_FILE
 from incus_actors.drivers.storage.pool_threads import on_pool
+from incus_actors.drivers.storage.raw_stream import open_disk
 from incus_actors.drivers.storage.specs import Usage, VolumeSpec
 from incus_actors.errors import BadRequestError, MemberError
 from incus_actors.model.config_values import parse_size
@@ -57,12 +58,12 @@ def room(volume: VolumeSpec) -> int:
 
 def enlarge(volume: VolumeSpec, disk: Path, size: int) -> None:
     """Give the file that a volume's disk is more room; 0: what it has. Raises MemberError when it would shrink, DriverError."""
-    if not size:
-        return
     try:
-        if size < disk.stat().st_size:
-            raise MemberError(CANNOT_SHRINK)
-        os.truncate(disk, size)
+        with open(disk, "r+b" if size else "rb", opener=open_disk) as file:  # each copy of a disk comes by here
+            if 0 < size < file.seek(0, os.SEEK_END):
+                raise MemberError(CANNOT_SHRINK)
+            if size:
+                file.truncate(size)
     except OSError as error:
         raise DriverError(f"Failed to resize volume {volume.label}: {error.strerror}") from error
 
@@ -146,5 +147,5 @@ def _fit_machine(volume: VolumeSpec, disk: Path, *, is_new: bool) -> None:
 def disk_at(found: Path) -> tuple[Path, int]:
     """Return the disk that a path is, or has in it, and its size. Raises OSError."""
     path = found if found.is_file() or found.is_block_device() else found / DISK_FILE
-    with path.open("rb") as file:
+    with open(path, "rb", opener=open_disk) as file:
         return path, file.seek(0, 2)

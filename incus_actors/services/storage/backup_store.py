@@ -62,12 +62,14 @@ UPLOAD = "upload-"  #: begins the names of archives that come in
 
 class Contents(Struct, frozen=True):
     """What goes into an archive. `index(optimized)` gives index.yaml; `beside`: files that the volume's tree lacks (or that
-    take the place of its own), by their names there, as functions of the snapshot's name, "" for the volume."""
+    take the place of its own), by their names there, as functions of the snapshot's name, "" for the volume. `check` raises ApiError unless
+    `volume` still means that of `row`, with nothing under way: a tenant says how long he waits for his turn."""
 
     row: VolumeRow
     volume: VolumeSpec
     snapshots: tuple[str, ...]
     index: Callable[[bool], bytes]
+    check: Callable[[], None]
     beside: Mapping[str, Callable[[str], bytes]] = field(default_factory=dict)
 
 
@@ -132,16 +134,20 @@ class BackupStore:
         new = NewBackup(post.name, host.now(), expires_at, post.volume_only, post.optimized_storage)
         path = self._path(row, post.name)
 
+        def check_wanted() -> None:
+            check_here()
+            if all(
+                backup.id != made for backup in self.rows(row)
+            ):  # its plan has gone with the row, and another may have the name
+                raise ConflictError(f'Backup "{post.name}" was deleted while it was made')
+
         async def write() -> None:
             self._make_base()
             path.parent.mkdir(mode=0o700, exist_ok=True)
             async with host.packing.turn(caller), self._items(contents, post, path) as items:
                 told = None if report is None else counter("", report, stage="create_backup")
-                await backup_files.write_archive(path, items, self._chosen(post), told)
+                await backup_files.write_archive(path, items, self._chosen(post), told, check_wanted)
             check_here()
-            if all(backup.id != made for backup in self.rows(row)):  # its plan has gone with the row
-                await backup_files.remove_archive(path)
-                raise ConflictError(f'Backup "{post.name}" was deleted while it was made')
 
         with self._plans.new("backup.create", details={VOLUME: str(row.id), NAME: post.name}) as plan:
             try:
@@ -177,6 +183,7 @@ class BackupStore:
         self, contents: Contents, post: BackupsPost, path: Path
     ) -> AsyncIterator[list[FileItem | TreeItem]]:
         """Give what an archive consists of, in order, for as long as the block lasts. `path`: where it may spool."""
+        contents.check()
         volume = contents.volume
         driver = self._host.storage[contents.volume.pool.driver]
         form = driver.stream_formats[0]
@@ -190,6 +197,7 @@ class BackupStore:
                 for name in (*contents.snapshots, ""):
                     prefix = backup_prefix(name, volume.kind)
                     found = await held.enter_async_context(driver.readable(volume, name))
+                    contents.check()
                     if volume.is_disk:
                         disk = await _disk(found, f"{prefix}.img")
                         items.append(FileItem(disk.name, disk.size, still(self._host, volume, name, disk.chunks)))

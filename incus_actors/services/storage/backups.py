@@ -98,9 +98,15 @@ class VolumeBackupService:
             tools.spec(row),
             tuple(one.name for one in found),
             lambda optimized: dump_index(row, found, optimized=optimized),
+            lambda: self._check_same(address, row),
         )
         await self.store.create(contents, post, caller, taken=f'Backup "{post.name}" already exists', gone=NOT_FOUND)
         tools.lifecycle("storage-volume-backup-created", row, caller, suffix=f"/backups/{post.name}")
+
+    def _check_same(self, address: VolumeAddress, row: VolumeRow) -> None:
+        """Raise ApiError unless an address still means this volume, with nothing under way."""
+        if self._tools.find_here(address).id != row.id:
+            raise ConflictError(f'{CREATE}Another volume is called "{row.name}" by now')
 
     async def rename(self, address: VolumeAddress, name: str, new: str, caller: Caller | None = None) -> None:
         """Give a backup another name. Raises NotFoundError, BadRequestError, ConflictError."""

@@ -11,7 +11,10 @@ from drivers_kit import stream
 
 from incus_actors.drivers.base import DriverError
 from incus_actors.drivers.storage import raw_stream
+from incus_actors.drivers.storage.backup_files import plain_file
 from incus_actors.drivers.storage.raw_stream import read_disk, write_disk
+from incus_actors.drivers.storage.sizes import disk_at, enlarge
+from incus_actors.drivers.storage.specs import PoolSpec, VolumeSpec
 
 MIB = 1 << 20
 
@@ -87,3 +90,19 @@ def test_no_thread_stays_in_endless_zeros():
     """As in a disk on zfs-fuse, which knows no holes."""
     with Path("/dev/zero").open("rb") as zeros, mock.patch("os.lseek", lambda _file, at, _whence: at):
         assert raw_stream._next_piece(zeros.fileno(), 0, 1 << 32) == (16 * MIB, b"")
+
+
+@pytest.mark.parametrize("kind", ["link", "pipe"])
+async def test_a_disk_in_a_tree_is_a_plain_file(tmp_path, kind):
+    """Where a block volume was a moment ago, a tenant may have one of files."""
+    disk, hosts = tmp_path / "root.img", tmp_path / "hosts"
+    hosts.write_text("secret")
+    disk.symlink_to(hosts) if kind == "link" else os.mkfifo(disk)
+    for chunks in (read_disk(disk), plain_file(disk)):
+        with pytest.raises((DriverError, OSError), match="no plain file"):
+            await anext(chunks)
+    with pytest.raises(OSError, match="no plain file"):
+        disk_at(tmp_path)
+    with pytest.raises(DriverError, match="no plain file"):
+        enlarge(VolumeSpec(PoolSpec("local", "dir"), "v"), disk, 100)
+    assert hosts.read_text() == "secret"

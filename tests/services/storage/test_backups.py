@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import contextlib
 import io
 import os
 import tarfile
@@ -17,7 +18,7 @@ from incus_actors.drivers.commands import Within
 from incus_actors.drivers.storage import backup_files
 from incus_actors.errors import ApiError, BadRequestError, ConflictError, ForbiddenError, MemberError, NotFoundError
 from incus_actors.model.caller import Caller
-from incus_actors.model.volumes import BackupsPost, SnapshotsPost, VolumesPost
+from incus_actors.model.volumes import BackupsPost, SnapshotsPost, VolumePost, VolumesPost
 from incus_actors.services.storage.backup_index import load_index
 from incus_actors.state.queries import plans
 from incus_actors.tasks import spawn
@@ -329,3 +330,40 @@ async def test_a_tenant_has_few_archives_read_at_a_time(machine):
     leave.set()
     await asyncio.gather(*reading)
     assert len(entered) == PACKING_MAX + 4
+
+
+async def waiting(machine, turns: contextlib.AsyncExitStack, volume: str):
+    """Return the task of the backup "b", which waits until a tenant gives up his turns."""
+    tenant = Caller("tls", "ab12", "10.0.0.9", projects=frozenset({"default"}), trusted=True)
+    for _ in range(PACKING_MAX):
+        await turns.enter_async_context(machine.host.packing.turn(tenant))
+    making = asyncio.gather(machine.volumes.backups.create(at(volume), BackupsPost(name="b"), tenant))
+    await until(lambda: any(one.name == "b" for one in machine.volumes.backups.all_of(at(volume))))
+    return making
+
+
+async def test_a_backup_that_has_waited_reads_no_other_volume_of_that_name(machine):
+    """It was to read a disk, and followed the tenant's link to a file of the host."""
+    life = machine.volumes.life
+    await life.create("local", "default", VolumesPost(name="x", content_type="block", config={"size": "1MiB"}))
+    async with contextlib.AsyncExitStack() as turns:
+        making = await waiting(machine, turns, "x")
+        await life.rename(at("x"), VolumePost(name="y"))
+        await life.create("local", "default", VolumesPost(name="x"))
+        place(machine, "x").joinpath("root.img").symlink_to("/etc/passwd")
+    with pytest.raises(ConflictError, match="Another volume"):
+        await making
+    assert machine.volumes.backups.all_of(at("y")) == []
+
+
+async def test_no_backup_takes_the_file_of_another(machine):
+    """Neither one that was deleted while it waited, nor one whose unfinished file was called like the other."""
+    backups = machine.volumes.backups
+    await backup(machine, name="b.new")
+    async with contextlib.AsyncExitStack() as turns:
+        making = await waiting(machine, turns, "v1")
+        await backups.delete(at("v1"), "b")
+        await backup(machine, name="b")
+    with pytest.raises(ApiError):
+        await making
+    assert all(backups.file(at("v1"), name).is_file() for name in ("b", "b.new"))

@@ -164,8 +164,16 @@ class InstanceBackupService:
             volume,
             snapshots,
             lambda optimized: dump_index(record.name, row, found, optimized=optimized),
+            lambda: self._check_same(record, row),
             {NOTES: lambda _snapshot: text},
         )
+
+    def _check_same(self, record: InstanceRecord, row: VolumeRow) -> None:
+        """Raise ApiError unless the name of an instance still means this root volume, with nothing under way."""
+        now = self._life.record(record.project, record.name)
+        check_idle(self._host, now)
+        if self._volume(now).id != row.id:
+            raise ConflictError(f'{CREATE}Instance "{record.name}" has moved, or is another one by now')
 
     async def description(self, record: InstanceRecord, *, alone: bool) -> dict[str, Any]:
         """Return what an archive says of an instance, and what other servers are told. Raises ApiError."""

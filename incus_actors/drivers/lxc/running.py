@@ -74,7 +74,7 @@ class RunningContainer:
                 signal.pidfd_send_signal(self._init_pidfd, number)
 
     async def halt(self) -> None:
-        """Send the signal that init takes as shutdown, once it can hear it."""
+        """Send the signal that init takes as shutdown, once it can hear it. One that isn't seen to listen is told again while a stop waits."""
         deadline = self._loop.time() + _INIT_READY_S
         while self.init.alive() and self._loop.time() < deadline:
             pid = self.init.pid
@@ -84,6 +84,9 @@ class RunningContainer:
             if processes.blocks_signal(pid, signal.SIGPWR) or processes.catches_signal(pid, signal.SIGPWR):
                 break
             await asyncio.sleep(0.01)
+        else:
+            if self.stops and self.init.alive():  # the kernel drops what an init has no handler for yet
+                spawn(self.halt(), name=f"halt of {self.spec.name}")
         self.signal_init(signal.SIGPWR)
 
     @property

@@ -102,6 +102,17 @@ async def test_a_clean_stop_tells_init(lxc_machine: Machine) -> None:
     assert (spec.rootfs / "stopped").exists()
 
 
+async def test_a_clean_stop_reaches_an_init_that_listens_late(lxc_machine: Machine) -> None:
+    spec = await lxc_machine.create("g1-late")
+    init = spec.rootfs / "sbin/init"
+    init.unlink()
+    init.write_text("#!/bin/sh\nsleep 1.3\ntrap 'touch /stopped; exit' PWR\nsleep 60 & wait\n")
+    init.chmod(0o755)
+    await lxc_machine.driver.start(spec)
+    await lxc_machine.driver.stop(spec, timeout_s=10)
+    assert (spec.rootfs / "stopped").exists()
+
+
 async def test_a_clean_stop_times_out_with_the_words_of_incus(lxc_machine: Machine) -> None:
     driver = lxc_machine.driver
     spec = await lxc_machine.create("g1-stubborn")

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import asyncio
 import socket
+import time
 from collections.abc import Callable, Mapping
 from pathlib import Path
 from typing import Any, Final
@@ -20,6 +21,8 @@ from incus_actors.drivers.qemu.monitor import ask
 DOWNTIME_MS: Final = 50  #: the machine is paused when the rest of its memory can be sent in this time
 LOOK_S: Final = 0.05
 HURRY_S: Final = 0.005  #: between two looks while the machine may be standing still
+#: A machine that is as slow as it can be made, in percent, is given up after so many more passes and seconds: it could hold up an evacuation for ever
+SLOWEST, SLOWEST_PASSES, SLOWEST_S = 99, 5, 30.0
 _MIRROR: Final = "mirror"  #: the name of the job, of its target, and of the export
 _OVER: Final = ("", "none", "completed", "failed", "cancelled")
 
@@ -98,7 +101,13 @@ class Transfer:
             await asyncio.sleep(every_s)
 
     async def _until_migration(self, status: str) -> None:
+        last_pass, until = 0, 0.0
         while (now := await self._ask("query-migrate")).get("status") != status:
+            passes = now.get("ram", {}).get("dirty-sync-count", 0)
+            if now.get("status") != "active" or now.get("cpu-throttle-percentage", 0) < SLOWEST:
+                last_pass, until = passes + SLOWEST_PASSES, time.monotonic() + SLOWEST_S
+            elif passes > last_pass and time.monotonic() > until:
+                raise DriverError("It changes its memory faster than that can be sent", remedy="use --stateless")
             if now.get("status") in ("failed", "cancelled"):
                 raise DriverError(f"Its memory could not be transferred: {now.get('error-desc', now['status'])}")
             await asyncio.sleep(HURRY_S)

@@ -153,6 +153,7 @@ class AgentFiles(FileHelper):
         self._ended = on_close
         self._answers: asyncio.Queue[Mapping[str, str] | Exception] = asyncio.Queue()
         self._work: asyncio.Task[None] | None = None
+        self._failure: Exception | None = None
 
     async def begin(self) -> None:
         """Start what is asked for; once. The answers come by `ask`."""
@@ -168,6 +169,16 @@ class AgentFiles(FileHelper):
         if isinstance(answer, Exception):
             raise answer
         return dict(answer)
+
+    def check_open(self) -> None:
+        """Also raise what has ended its work: a part of a file is not the file."""
+        super().check_open()
+        if self._failure is not None:
+            raise self._failure
+
+    def _fail(self, error: Exception) -> None:
+        self._failure = error
+        self._answers.put_nowait(error)
 
     async def serve(self, connection: int, head: bytes) -> None:
         """Pass a local client's connection on; return when either side has left."""
@@ -188,12 +199,13 @@ class AgentFiles(FileHelper):
 
     def kill(self) -> None:
         """End it now."""
+        self._closed = True
+        self._fail(DriverError("The connection to the instance's files broke off"))  # somebody may wait for an answer
         for _, writer in (self._agent, (self.reader, self.writer)):
             writer.close()
 
     async def close(self) -> None:
         """End it. Idempotent."""
-        self._closed = True
         self._ended(self)
         if self._work is not None:
             self._work.cancel()
@@ -222,9 +234,9 @@ class AgentFiles(FileHelper):
             else:
                 await self._delete(sftp, path)
         except (DriverError, NotFoundError, OSError) as error:
-            self._answers.put_nowait(error if not isinstance(error, OSError) else DriverError(str(error)))
+            self._fail(error if not isinstance(error, OSError) else DriverError(str(error)))
         except (struct.error, IndexError, ValueError):
-            self._answers.put_nowait(DriverError("The agent of the virtual machine answers with nonsense"))
+            self._fail(DriverError("The agent of the virtual machine answers with nonsense"))
         finally:
             writer.close()
 

@@ -135,7 +135,17 @@ async def listed(says: Says, directory: Path) -> list[str]:
 async def test_more_names_than_anybody_sends(tmp_path: Path) -> None:
     """Eighty thousand in an answer were read in one turn of the event loop, in as many sessions as somebody likes."""
     many = struct.pack(">I", 80_000) + bytes(12 * 80_000)
-    assert await listed(sftp(DIRECTORY, HANDLE, (104, many), END), tmp_path) == []
+    with pytest.raises(DriverError, match="nonsense"):  # and what has come until then is not all
+        await listed(sftp(DIRECTORY, HANDLE, (104, many), END), tmp_path)
+
+
+async def test_who_waits_for_a_file_hears_that_the_machine_has_stopped(tmp_path: Path) -> None:
+    async with agent_that(sftp(), tmp_path) as agent:
+        files = MachineFiles()
+        helper = await files.begin(tmp_path, agent, "get", [("path", "/x")])
+        await files.end(tmp_path)
+        with pytest.raises(DriverError, match="broke off"):
+            await asyncio.wait_for(file_access.look(helper), 5)
 
 
 async def test_output_in_messages_of_a_byte_keeps_nobody_waiting() -> None:

@@ -7,6 +7,7 @@ used; must never follow a link, and leave none where the daemon itself reads or 
 from __future__ import annotations
 
 import contextlib
+import errno
 import os
 import stat
 from collections.abc import AsyncIterator, Collection
@@ -68,10 +69,19 @@ def _move_all(source: Path, target: Path) -> None:
             directory.mkdir(mode=0o700, exist_ok=True)
         for name in names:
             (source / name).rename(target / name)
-        if MARK in os.listxattr(source):
+        if _is_marked(source):
             os.setxattr(target, MARK, os.getxattr(source, MARK))
     except OSError as error:
         raise DriverError(f"Failed to set a volume apart for its refresh: {error.strerror}") from error
+
+
+def _is_marked(tree: Path) -> bool:
+    try:
+        return MARK in os.listxattr(tree)
+    except OSError as error:
+        if error.errno == errno.ENOTSUP:  # zfs-fuse has no such attributes
+            return False
+        raise
 
 
 async def _check_instance(path: Path) -> None:

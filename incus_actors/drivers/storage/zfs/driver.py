@@ -12,7 +12,7 @@ import asyncio
 import contextlib
 import os
 import uuid
-from collections.abc import AsyncGenerator, AsyncIterator, Callable, Collection, Sequence
+from collections.abc import AsyncGenerator, AsyncIterator, Callable, Collection, Iterator, Sequence
 from pathlib import Path
 
 from incus_actors import lazy
@@ -159,16 +159,21 @@ class ZfsStorage(ZfsPools):
         if await tools.exists(self.dataset(new)):
             raise DriverError(f'Volume "{new.name}" already exists in storage pool "{new.pool.name}"')
         dataset = self.dataset(volume)
-        # ZFS would unmount the clone under its reader, who might find an empty directory
-        if any(name.startswith(f"{dataset}@") for name in self._read.values()):
-            raise DriverError(f"Volume {volume.label} is being copied or backed up", remedy="rename it afterwards")
-        self._renamed.add(dataset)
-        try:
+        with self._renaming(volume, dataset):
             if new.kind == "custom":  # it may be what a dead server had written: no copy is to be made of that
                 await self._forget_generations(dataset)
             await self._move(dataset, self.dataset(new), self.volume_path(new))
+
+    @contextlib.contextmanager
+    def _renaming(self, volume: VolumeSpec, name: str) -> Iterator[None]:
+        """Keep readers from a dataset or a snapshot: ZFS would unmount their clone, and they might find an empty directory. Raises DriverError."""
+        if any(name in (read, read.partition("@")[0]) for read in self._read.values()):
+            raise DriverError(f"Volume {volume.label} is being copied or backed up", remedy="rename it afterwards")
+        self._renamed.add(name)
+        try:
+            yield
         finally:
-            self._renamed.discard(dataset)
+            self._renamed.discard(name)
 
     async def _forget_generations(self, dataset: str) -> None:
         for name in await tools.snapshots_of(dataset):
@@ -254,7 +259,8 @@ class ZfsStorage(ZfsPools):
         dataset = self.dataset(volume)
         if new in await self.snapshots(volume):
             raise DriverError(f'Snapshot "{new}" already exists')
-        await tools.when_free("zfs", "rename", f"{dataset}@{_SNAPSHOT}{snapshot}", f"{dataset}@{_SNAPSHOT}{new}")
+        with self._renaming(volume, old := f"{dataset}@{_SNAPSHOT}{snapshot}"):
+            await tools.when_free("zfs", "rename", old, f"{dataset}@{_SNAPSHOT}{new}")
 
     async def restore_snapshot(self, volume: VolumeSpec, snapshot: str) -> None:
         """Roll back, at once. Raises DriverError when later snapshots would be lost by that."""
@@ -303,9 +309,9 @@ class ZfsStorage(ZfsPools):
     async def _frozen(self, volume: VolumeSpec, snapshot: str) -> AsyncIterator[str]:
         """Yield the full name of a snapshot: the one that is named, or one of this moment."""
         dataset = self.dataset(volume)
-        if dataset in self._renamed:
-            raise DriverError(f"Volume {volume.label} is being renamed")
         name = f"{dataset}@{_SNAPSHOT}{snapshot}" if snapshot else f"{dataset}@{_SENDING}{uuid.uuid4().hex}"
+        if self._renamed & {dataset, name}:
+            raise DriverError(f"Volume {volume.label} is being renamed")
         async with contextlib.AsyncExitStack() as afterwards:
             self._read[over := asyncio.Event()] = name
             afterwards.callback(over.set)

@@ -139,3 +139,14 @@ async def test_a_volume_that_another_mount_namespace_has_is_restored_and_renamed
         await driver.restore_snapshot(volume, "s")
         await driver.rename_volume(volume, other)
     assert (driver.volume_path(other) / "f").read_text() == "one"
+
+
+async def test_a_snapshot_that_is_read_keeps_its_name(driver, pool):
+    """zfs-fuse unmounted the clone for that, and who was about to read it found an empty directory."""
+    volume = custom(pool, "v")
+    (await driver.create_volume(volume) / "f").touch()
+    await driver.create_snapshot(volume, "s")
+    async with driver.readable(volume, "s"):
+        with pytest.raises(DriverError, match="is being copied or backed up"):
+            await driver.rename_snapshot(volume, "s", "t")
+    await driver.rename_snapshot(volume, "s", "t")

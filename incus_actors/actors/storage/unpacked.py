@@ -40,6 +40,8 @@ class UnpackedImages:
     def __init__(self, host: Host) -> None:
         self._host = host
         self._in_use = ImagePins()
+        #: By pool and project, those that it has had unpacked: it may delete its row, while that of another project keeps one here
+        self._caused: dict[tuple[str, str], set[str]] = {}
 
     @asynccontextmanager
     async def using(self, driver: StorageDriver, volume: VolumeSpec, image: ImageFiles) -> AsyncIterator[ImageFiles]:
@@ -70,7 +72,12 @@ class UnpackedImages:
     async def _trim(self, driver: StorageDriver, volume: VolumeSpec, newest: str, left: int) -> None:
         """Keep those of the project that were used last, as far as they fit."""
         there = set(await driver.cached_images(volume.pool))
-        its = [one for one in image_queries.brought_by(self._host.database(), volume.project) if one in there]
+        key, brought = (
+            (volume.pool.name, volume.project),
+            image_queries.brought_by(self._host.database(), volume.project),
+        )
+        caused = self._caused[key] = {newest, *self._caused.get(key, ())} & there
+        its = [one for one in dict.fromkeys((*brought, *sorted(caused))) if one in there]
         for fingerprint in sorted(its, key=lambda one: one != newest):
             size = (await driver.volume_usage(VolumeSpec(volume.pool, fingerprint, kind="image"))).used_bytes
             if size <= left:

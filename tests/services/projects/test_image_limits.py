@@ -15,6 +15,7 @@ from incus_actors.model.instances import InstancePatch, InstanceSource
 from incus_actors.model.volumes import VolumesPost
 from incus_actors.services.images import images
 from incus_actors.services.projects import guard
+from incus_actors.state.queries import images as image_queries
 from incus_actors.tasks import spawn
 
 from .test_disk_limits import NOTHING, root
@@ -114,6 +115,15 @@ async def test_unpacked_images_stay_as_far_as_they_fit(machine, monkeypatch):
     with pytest.raises(MemberError, match="too small"):
         await machine.create(devices=root("100KiB"))
     assert await unpacked() == {known["b"], known["c"]}
+
+
+async def test_an_unpacked_image_counts_for_who_caused_it_while_another_project_keeps_it(machine, monkeypatch):
+    monkeypatch.setattr(machine.storage, "caches_images", True)
+    monkeypatch.setattr(image_queries, "brought_by", lambda _database, _project: [])  # he has deleted his rows
+    for name in "abc":
+        await machine.add_image(name, content=name.encode() * 400_000)
+        await machine.create(name, source=InstanceSource(type="image", alias=name), devices=root("100KiB"))
+    assert len(await machine.storage.cached_images(machine.host.volume_of(machine.host.record(1)).pool)) == 2
 
 
 async def test_a_clone_is_no_smaller_than_the_image_that_it_keeps(machine, monkeypatch):

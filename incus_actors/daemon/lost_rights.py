@@ -9,6 +9,7 @@ from __future__ import annotations
 from collections.abc import Callable, Collection
 from typing import TYPE_CHECKING, Final
 
+from incus_actors.gateway.access import OTHER_PROJECT
 from incus_actors.tasks import spawn
 
 if TYPE_CHECKING:
@@ -26,3 +27,10 @@ def end_operations(operations: Operations, has_lost: Callable[[Caller], bool], t
         operation.caller = operation.caller.among(there)
         if has_lost(operation.caller):
             spawn(operation.cancel(REASON), name=f"end operation {operation.id}")
+
+
+def end_in_projects(operations: Operations, projects: Collection[str]) -> None:
+    """End all that tenants have begun in projects whose names mean others now. These were empty, so nothing is left half done."""
+    for operation in operations.running():
+        if operation.caller is not None and operation.caller.limited and operation.project in projects:
+            spawn(operation.cancel(OTHER_PROJECT), name=f"end operation {operation.id}")

@@ -21,7 +21,7 @@ from incus_actors.actors.leases.keeper import PATH as LEASES_PATH
 from incus_actors.consensus.storage import bootstrap
 from incus_actors.daemon.garbage import IdleCollector
 from incus_actors.daemon.loading import Preloader
-from incus_actors.daemon.lost_rights import end_operations
+from incus_actors.daemon.lost_rights import end_in_projects, end_operations
 from incus_actors.daemon.metrics_listener import MetricsListener
 from incus_actors.daemon.parts import Parts, build_parts
 from incus_actors.daemon.state_setup import prepare_state, wait_for_state
@@ -39,7 +39,7 @@ from incus_actors.services.cluster import join_journal, rejoin
 from incus_actors.services.cluster.farewell import say_farewell
 from incus_actors.services.cluster.peer_client import PeerClient
 from incus_actors.settings import Settings
-from incus_actors.state.queries.projects import names
+from incus_actors.state.queries.projects import meanings
 from incus_actors.state.schema import SCHEMA_VERSION
 from incus_actors.tasks import report_error, spawn
 from incus_actors.transport.lanes import Lanes
@@ -149,6 +149,7 @@ class MemberDaemon:
             )
         parts.identity.refresh()
         parts.access.refresh()
+        parts.gateway.project_names.look(meanings(parts.database))
         parts.consensus.subscribe_applied(self._applied)
         parts.services.config.start()
         parts.services.config.on_change(self._config_changed)
@@ -302,7 +303,8 @@ class MemberDaemon:
             self._preloader.look(parts.database)
         if topics & ACCESS_TOPICS:
             parts.access.refresh()
-            there = names(parts.database)
+            there = meanings(parts.database)
+            end_in_projects(parts.operations, parts.gateway.project_names.look(there))
             parts.events.keep(there)
             end_operations(parts.operations, parts.access.has_lost, there)
             if self._door is not None:

@@ -6,19 +6,22 @@ once per request; must never trust a header of anybody but a member.
 
 from __future__ import annotations
 
+import asyncio
+import contextlib
 import hmac
 import pwd
 import re
 import socket
 import struct
 import time
-from collections.abc import Callable, Iterable, Mapping
+from collections.abc import AsyncIterator, Callable, Iterable, Mapping
 from typing import TYPE_CHECKING, Literal, Protocol, cast
 
 from aiohttp import web
 from msgspec import Struct
 from msgspec.structs import replace
 
+from incus_actors.errors import ConflictError
 from incus_actors.model.caller import Caller
 from incus_actors.security import script_keys
 from incus_actors.state.queries.certificates import certificates
@@ -30,6 +33,7 @@ FORWARDED_ADDRESS = "X-Incus-forwarded-address"
 FORWARDED_USERNAME = "X-Incus-forwarded-username"
 FORWARDED_PROTOCOL = "X-Incus-forwarded-protocol"
 DETOUR = "X-Incus-Actors-Detour"  #: id of the member that passes this on because it is cut off: we stand in for it
+OTHER_PROJECT = "Its project is gone, or has other features now"
 
 CertificateKind = Literal["client", "server", "metrics"]
 _MEMBER_ID = re.compile(r"[1-9][0-9]{0,17}")
@@ -186,6 +190,39 @@ class Access:
             except KeyError:
                 self._user_names[uid] = str(uid)
         return self._user_names[uid]
+
+
+class ProjectNames:
+    """The requests of tenants that are under way: they end when the name of their project means another one. An upload or an export can be kept
+    waiting for days, while an administrator deletes the project and gives its name to somebody else."""
+
+    def __init__(self) -> None:
+        self._meanings: Mapping[str, object] = {}
+        self._requests: dict[asyncio.Timeout, str] = {}
+
+    @contextlib.asynccontextmanager
+    async def while_same(self, project: str) -> AsyncIterator[None]:
+        """Do something in a project in this block. Raises ConflictError when its name means another one."""
+        try:
+            async with asyncio.timeout(None) as limit:
+                self._requests[limit] = project
+                try:
+                    yield
+                finally:
+                    del self._requests[limit]
+        except TimeoutError:
+            if not limit.expired():
+                raise
+            raise ConflictError(OTHER_PROJECT) from None
+
+    def look(self, meanings: Mapping[str, object]) -> set[str]:
+        """End the requests in projects whose names don't mean what they did (`meanings` in state/queries/projects.py); return these names."""
+        others = {name for name, meant in self._meanings.items() if meanings.get(name) != meant}
+        self._meanings = meanings
+        for limit, project in self._requests.items():
+            if project in others and not limit.expired():
+                limit.reschedule(asyncio.get_running_loop().time())
+        return others
 
 
 CALLER = web.RequestKey("caller", Caller)

@@ -12,7 +12,7 @@ from aiohttp import web
 from msgspec import Struct, field
 
 from incus_actors import lazy
-from incus_actors.gateway.access import Access, caller_of
+from incus_actors.gateway.access import Access, ProjectNames, caller_of
 from incus_actors.gateway.trust_refresh import TrustRefresh
 from incus_actors.model.caller import Caller
 
@@ -62,6 +62,7 @@ class Gateway(Struct):
     lane_counters: Callable[[], dict[str, dict[str, int]]] = dict
     phase: DaemonPhase = "starting"
     trust: TrustRefresh = field(default_factory=TrustRefresh)
+    project_names: ProjectNames = field(default_factory=ProjectNames)
     web: Web = field(default_factory=lambda: lazy.built(Web))  #: the way to other servers
     hooks: Hooks | None = None  #: scripts that are asked before something happens
     discovery: DiscoveryAgent | None = None  #: while this server waits to be joined (rest/discovery_agent.py)

@@ -316,7 +316,13 @@ def endpoint(spec: RouteSpec, freshness: Freshness, answers: Answers) -> Handler
             await answers.deliver(request, response, requestor.fingerprint or "")
         return response
 
-    return handle
+    async def handle_in_project(request: web.Request) -> web.StreamResponse:
+        if not caller_of(request).limited:
+            return await handle(request)
+        async with request.app[GATEWAY].project_names.while_same(project_of(request)):
+            return await handle(request)
+
+    return handle_in_project if spec.project_scoped else handle
 
 
 async def _answer(request: web.Request, spec: RouteSpec, gateway: Gateway, requestor: Caller) -> web.StreamResponse:

@@ -28,7 +28,7 @@ _SECRET: Final = re.compile(r"[0-9a-f]{64}")
 class Job(Struct, frozen=True):
     """`description` is what users read; `run` does it and returns what there is to tell of the result; `resources`: URLs of what it is
     about, by kind. `may_cancel`: whoever may do it may have it stopped on its way, and then everything is as before. `open_to_others`: a server
-    of the caller's choosing says what is written, and when."""
+    of the caller's choosing says what is written, and when; or strangers get what comes of it."""
 
     description: str
     run: Callable[[Report], Awaitable[Mapping[str, Any] | None]]

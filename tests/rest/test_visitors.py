@@ -24,7 +24,7 @@ from incus_actors.rest.http import RouteSpec, read_body, sync
 from incus_actors.rest.listeners import _Listening
 from incus_actors.rest.routes.server.certificate_routes import change_certificate, delete_certificate
 from incus_actors.rest.visitors import Visitors
-from incus_actors.state.queries.projects import names
+from incus_actors.state.queries.projects import meanings, names
 from incus_actors.tasks import spawn
 
 
@@ -196,6 +196,29 @@ async def test_a_deleted_project_ends_nothing_elsewhere(member: TestMember, tmp_
         look()
         with pytest.raises(aiohttp.ClientError):
             await asked
+
+
+@pytest.mark.parametrize(
+    "change",
+    [
+        "UPDATE projects SET name = 'p3' WHERE name = 'p2'",
+        "INSERT INTO projects_config (project_id, key, value) SELECT id, 'features.images', 'true' FROM projects WHERE name = 'p2'",
+    ],
+)
+async def test_a_request_ends_when_its_project_is_another(member: TestMember, tmp_path: Path, change: str) -> None:
+    """An upload that was kept waiting went to who had got the name, and an export read his instance."""
+    database, project_names = member.database, member.gateway.project_names
+    database.add_project("p2")
+    pair = client_pair(tmp_path / "clients", "tenant")
+    database.add_certificate(pair.certificate_pem, 1, "tenant", ["p2"])
+    member.gateway.access.refresh()
+    assert project_names.look(meanings(database)) == set()
+    async with member.tls_session(pair) as session:
+        asked = spawn(session.post("/1.0/held?project=p2"), name="tenant")
+        await until(lambda: project_names._requests)
+        database.execute(change)
+        assert project_names.look(meanings(database)) == {"p2"}
+        assert (await asked).status == 409
 
 
 async def test_who_removes_his_own_certificate_is_told_so(member: TestMember, tmp_path: Path) -> None:

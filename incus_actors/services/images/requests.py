@@ -78,7 +78,7 @@ class ImageRequests:
             )
             return told
 
-        return Job("Downloading image", publish)
+        return Job("Downloading image", publish, open_to_others=post.public)
 
     def take(self, upload: Upload, expected: Expected | None, caller: Caller) -> Task:
         """Return how an image is checked and registered that comes in right now. `expected`: it came with the secret of this one."""
@@ -134,7 +134,7 @@ class ImageRequests:
             with images.hold(whole):
                 await images.remotes.push(project, files, post, report, confined=caller.limited)
 
-        return Job("Exporting image", push)
+        return Job("Exporting image", push, open_to_others=True)
 
 
 def _expect(post: ImagesPost) -> Token:

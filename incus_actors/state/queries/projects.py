@@ -53,6 +53,12 @@ def names(db: Reader) -> frozenset[str]:
     return frozenset(row[0] for row in db.query("SELECT name FROM projects"))
 
 
+def meanings(db: Reader) -> dict[str, tuple[int, tuple[bool, ...]]]:
+    """Return what the name of each project means: its id, and whether it has its own images, profiles and volumes."""
+    features = ("images", "profiles", "storage.volumes")
+    return {row.name: (row.id, tuple(map(row.has, features))) for row in projects(db)}
+
+
 def project(db: Reader, name: str) -> ProjectRow | None:
     """Return one project."""
     row = db.one("SELECT id, name, description FROM projects WHERE name = ?", (name,))

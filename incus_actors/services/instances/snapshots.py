@@ -278,11 +278,16 @@ class InstanceSnapshotService:
                     schedule=schedule if runs or is_true(config.get("snapshots.schedule.stopped")) else "",
                     take=partial(self._take, record),
                     snapshots=[
-                        (row.name, row.expires_at, partial(self.delete_row, record, row))
+                        (row.name, row.expires_at, partial(self._expire, record, row))
                         for row in snapshots.get(record.id, [])
                         if not row.phase
                     ],
                 )
+
+    async def _expire(self, record: InstanceRecord, found: InstanceSnapshotRow) -> None:
+        now = queries.by_id(self._host.database(), found.id)
+        if now is not None and now.expires_at == found.expires_at:
+            await self.delete_row(record, now)
 
     async def _take(self, record: InstanceRecord) -> None:
         post = InstanceSnapshotsPost()

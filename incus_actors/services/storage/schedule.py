@@ -10,6 +10,7 @@ import asyncio
 import logging
 from collections.abc import Awaitable, Callable, Coroutine, Iterable, Sequence
 from datetime import UTC, datetime
+from functools import partial
 from typing import Any
 
 from msgspec import Struct
@@ -37,7 +38,7 @@ AGAIN_S = 1.0
 
 class Kept(Struct, frozen=True):
     """Something of a project with snapshots. `title` for the log, `schedule` as configured, `take` makes a snapshot; of each
-    `snapshots` its name, when it expires ("" never), and how it is removed."""
+    `snapshots` its name, when it expires ("" never), and how it is removed, unless that time is another by then."""
 
     project: str
     title: str
@@ -167,14 +168,17 @@ class VolumeSchedule:
             self._snapshots.check_new(address, post)
             await self._snapshots.create(address, post)
 
+        async def expire(found: SnapshotRow) -> None:
+            now = queries.snapshot_by_id(self._tools.host.database(), found.id)
+            if now is not None and now.expires_at == found.expires_at:
+                await self._snapshots.delete_row(row, now)
+
         return Kept(
             project=row.project,
             title=f"volume {row.name} in storage pool {row.pool}",
             schedule=row.config.get("snapshots.schedule", ""),
             take=take,
             snapshots=[
-                (found.name, found.expires_at, lambda found=found: self._snapshots.delete_row(row, found))
-                for found in snapshots
-                if not found.phase
+                (found.name, found.expires_at, partial(expire, found)) for found in snapshots if not found.phase
             ],
         )

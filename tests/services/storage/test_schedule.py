@@ -10,9 +10,11 @@ import pytest
 from instance_kit import until
 
 from incus_actors.errors import MemberError
-from incus_actors.model.volumes import BackupsPost, SnapshotsPost, VolumesPost
+from incus_actors.model.instances import InstanceSnapshotPut, InstanceSnapshotsPost, InstanceSource
+from incus_actors.model.volumes import BackupsPost, SnapshotPut, SnapshotsPost, VolumesPost
 from incus_actors.services.storage.schedule import VolumeSchedule
 from incus_actors.services.storage.volume_tools import VolumeAddress
+from incus_actors.state.queries import volumes as queries
 from incus_actors.tasks import spawn
 
 from .volumes_kit import at
@@ -58,6 +60,27 @@ async def test_what_has_expired_goes(machine):
     assert machine.volumes.snapshots.names(at("v")) == ["kept", "never"]
     assert machine.volumes.backups.all_of(at("v")) == []
     assert list((machine.server.directory / "backups/custom").iterdir()) == []
+
+
+@pytest.mark.parametrize("kind", ["volume", "instance"])
+async def test_a_snapshot_stays_whose_time_was_extended_while_the_schedule_was_busy(machine, kind):
+    """It looks at all at once, and then may work for hours."""
+    past, later = "2020-01-01T00:00:00Z", "2100-01-01T00:00:00Z"
+    if kind == "volume":
+        await make(machine, "v")
+        snapshots, (row,) = machine.volumes.snapshots, queries.volumes(machine.database, type_="custom")
+        await snapshots.create(at("v"), SnapshotsPost(name="s", expires_at=past))
+        kept = schedule_at(machine, datetime.now().astimezone())._kept(row, machine.volumes.tools.snapshots(row))
+        await snapshots.update(at("v"), "s", SnapshotPut(expires_at=later))
+        await kept.snapshots[0][2]()
+        assert snapshots.names(at("v")) == ["s"]
+        return
+    await machine.create("c1", source=InstanceSource(type="none"))
+    await machine.instances.snapshots.create("default", "c1", InstanceSnapshotsPost(name="s", expires_at=past))
+    (kept,) = machine.instances.snapshots.kept()
+    await machine.instances.snapshots.update("default", "c1", "s", InstanceSnapshotPut(expires_at=later))
+    await kept.snapshots[0][2]()
+    assert machine.instances.snapshots.all_of("default", "c1")
 
 
 async def test_one_that_fails_keeps_no_other_from_its_turn(machine, monkeypatch, caplog):

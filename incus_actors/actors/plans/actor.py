@@ -64,6 +64,14 @@ class _Run(Struct):
             self.scope.reschedule(asyncio.get_running_loop().time())
 
 
+_Key = tuple[int, str, int]
+
+
+def _key(plan: PlanRow) -> _Key:
+    """Its id alone won't do: the row goes with its object, and anybody's next plan gets the id, while a tenant keeps the old one's step waiting."""
+    return plan.id, plan.subject, plan.subject_id
+
+
 class PlansActor(Actor):
     """`term`: this is the leader's, for as long as it leads that term."""
 
@@ -73,7 +81,7 @@ class PlansActor(Actor):
         self._host = host
         self._kinds = kinds
         self._term = term
-        self._busy: dict[int, asyncio.Event] = {}  #: plans that we are at; set when we have stopped
+        self._busy: dict[_Key, asyncio.Event] = {}  #: plans that we are at; set when we have stopped
         self._running: dict[str, _Run] = {}  #: those that somebody waits for, by claim
         self._resting: dict[int, Callable[[], None]] = {}  #: plan → how to cancel its alarm
         self._strange: set[tuple[int, str, str]] = set()  #: plans of kinds that this release doesn't know
@@ -131,21 +139,21 @@ class PlansActor(Actor):
         for row in queries.plans(self._host.database()):
             known = row.id in self._resting or (row.id, row.kind, row.step) in self._strange
             if self._is_ours(row) and not known:
-                self.context.run(self._adopt(row, self._hold(row.id)), name=f"plan {row.id}: {row.kind}")
+                self.context.run(self._adopt(row, self._hold(row)), name=f"plan {row.id}: {row.kind}")
 
     def _is_ours(self, row: PlanRow) -> bool:
         """Whether it is our turn, and nobody here is at it."""
         turn = None if self._term is not None else self._host.member_id()
-        return row.node_id == turn and row.id not in self._busy and row.claim not in self._host.claims
+        return row.node_id == turn and _key(row) not in self._busy and row.claim not in self._host.claims
 
-    def _hold(self, plan_id: int) -> asyncio.Event:
-        held = self._busy[plan_id] = asyncio.Event()
+    def _hold(self, plan: PlanRow) -> asyncio.Event:
+        held = self._busy[_key(plan)] = asyncio.Event()
         return held
 
-    def _release(self, plan_id: int, held: asyncio.Event) -> None:
+    def _release(self, plan: PlanRow, held: asyncio.Event) -> None:
         """The id of a plan that has ended may be that of the next one already."""
-        if self._busy.get(plan_id) is held:
-            del self._busy[plan_id]
+        if self._busy.get(_key(plan)) is held:
+            del self._busy[_key(plan)]
         held.set()
 
     async def _adopt(self, row: PlanRow, held: asyncio.Event) -> None:
@@ -168,7 +176,7 @@ class PlansActor(Actor):
             else:
                 await self._go_on(row, kind, number)
         finally:
-            self._release(row.id, held)
+            self._release(row, held)
 
     async def _go_on(self, row: PlanRow, kind: Kind, number: int) -> None:
         written = Position(number, row.undoing)
@@ -204,14 +212,15 @@ class PlansActor(Actor):
         cancel = self._resting.pop(plan_id, None)
         if cancel is not None:
             cancel()
-        if plan_id in self._busy:
-            await self._busy[plan_id].wait()
+        meant = queries.by_id(self._host.database(), plan_id)
+        if meant is not None and _key(meant) in self._busy:
+            await self._busy[_key(meant)].wait()
         row = queries.by_id(self._host.database(), plan_id)
-        if row is None:
+        if meant is None or row is None or _key(row) != _key(meant):
             return
         if not self._is_ours(row):
             raise ConflictError(f'The object is busy with another operation ("{row.kind}")')
-        await self._take_over(row, self._hold(row.id))
+        await self._take_over(row, self._hold(row))
 
     # --- going through one ----------------------------------------------------------------------------------
 
@@ -221,7 +230,7 @@ class PlansActor(Actor):
         assert kind is not None, plan.kind
         run = _Run(kind, Work(plan, order.given, dict(plan.details)), Position(0), stays=order.stays)
         self._running[plan.claim] = run
-        held = self._hold(plan.id)
+        held = self._hold(plan)
         try:
             await self._walk(run)
         except _LostError:
@@ -233,7 +242,7 @@ class PlansActor(Actor):
             raise
         finally:
             del self._running[plan.claim]
-            self._release(plan.id, held)
+            self._release(plan, held)
         return run.work.result
 
     async def _walk(self, run: _Run) -> None:

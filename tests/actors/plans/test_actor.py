@@ -339,3 +339,23 @@ async def test_nobody_ends_a_plan_that_was_given_to_another_member_meanwhile(mor
         go_on.set()
         await until(lambda: mortal.commits > commits)
     assert [row.node_id for row in mortal.rows()] == [2]
+
+
+async def test_a_step_that_outlasts_its_row_holds_up_no_plan_that_gets_the_id(mortal):
+    """A tenant deleted backups that were waiting for their turn, and others' instances could not move to that member."""
+    reached = asyncio.Event()
+
+    async def for_ever(_work: object) -> None:
+        reached.set()
+        await asyncio.Event().wait()
+
+    async with mortal.life(Kind("instance.create", (Step("files", for_ever),)), deletion(mortal)) as plans:
+        waiting = spawn(create(plans), name="held")
+        await reached.wait()
+        (held,) = mortal.rows()
+        await mortal.propose(insertion("c2"))
+        await mortal.propose(Transaction((Statement("DELETE FROM instances WHERE name = 'c1'"),)))
+        handed = "INSERT INTO plans (id, kind, instance_id, node_id, step) VALUES (?, 'instance.delete', 2, 1, 'files')"
+        await mortal.propose(Transaction((Statement(handed, (held.id,)),), topics=("plans",)))
+        await until(lambda: not mortal.rows())
+        waiting.cancel()

@@ -264,7 +264,7 @@ class DownloadsActor(Actor):
     async def _download(self, origin: ImageOrigin, wish: Wish, stays: Callable[[], None] = lambda: None) -> str:
         """Fetch with all others who want the same bytes, then register for this one. Once nobody wants them any more that ends. Raises
         ApiError."""
-        key = key_of(origin)
+        key, stays = key_of(origin), partial(self._stays, wish, self._owner(wish), stays)
         with self._host.pins.hold(origin.fingerprint):
             if key not in self._transfers:
                 await self._host.consensus().read_barrier()
@@ -301,6 +301,14 @@ class DownloadsActor(Actor):
                     transfer.task.cancel()
                 self._over(key)
         return result[1].fingerprint
+
+    def _owner(self, wish: Wish) -> int:
+        return owner_id(self._host.database(), wish.project, "images")
+
+    def _stays(self, wish: Wish, owner: int, stays: Callable[[], None]) -> None:
+        if owner not in (0, self._owner(wish)):  # a slow server has outlasted it, and another one may have its name
+            raise NotFoundError("Project not found")
+        stays()
 
     async def _registered(
         self, origin: ImageOrigin, wish: Wish, came: tuple[Offer, ImageFiles, ImageMetadata], stays: Callable[[], None]

@@ -1,0 +1,35 @@
+"""A download that outlasts its project."""
+
+from __future__ import annotations
+
+import os
+
+import pytest
+from instance_kit import ignore, machines, until
+
+from incus_actors.errors import NotFoundError
+from incus_actors.tasks import spawn
+
+from .test_remotes import ROOTFS, copied, offer, pytestmark, server, tls
+
+__all__ = ["pytestmark", "server", "tls"]
+
+
+async def test_an_image_comes_to_no_other_project_of_that_name(tmp_path, server, tls) -> None:
+    """What another member fetches for a tenant goes on when his operation has ended, for as long as his server likes."""
+    own = "INSERT INTO projects_config (project_id, key, value) VALUES ({}, 'features.images', 'true')"
+    offer(server.root.parent, content=os.urandom(2 << 20))
+    server.faults.slow_s = 0.05
+    (tmp_path / "machine").mkdir()
+    async with machines(tmp_path / "machine") as (machine,):
+        for sql in ("INSERT INTO projects (id, name) VALUES (8, 'shop')", own.format(8)):
+            await machine.execute(sql, topic="projects")
+        adding = spawn(machine.image_service.remotes.add("shop", copied(server, tls), ignore, confined=False), name="t")
+        await until(lambda: server.sent_bytes[ROOTFS])
+        anew = "INSERT INTO projects (id, name) VALUES (9, 'shop')"
+        for sql in ("DELETE FROM projects WHERE id = 8", anew, own.format(9)):
+            await machine.execute(sql, topic="projects")
+        server.faults.slow_s = 0
+        with pytest.raises(NotFoundError, match="Project not found"):
+            await adding
+        assert machine.image_service.list_images("shop") == []

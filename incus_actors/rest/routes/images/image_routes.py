@@ -203,6 +203,8 @@ async def post_images(request: web.Request) -> web.StreamResponse:
         raise ForbiddenError
     if is_wish:
         return await _post_json(request)
+    if token is not None and token.caller is not None:
+        gateway(request).operations.check_room(token.caller)
     body = _Parts(request) if request.content_type == "multipart/form-data" else _Body(request)
     upload = _upload(request, project_of(request) if token is None else token.project or "default", body)
     taking = _service(request).requests.take(upload, token, caller(request))

@@ -14,6 +14,7 @@ import pytest
 from gateway_kit import TestMember, running_member
 from instance_kit import Machine, machines
 
+from incus_actors.model.caller import Caller
 from incus_actors.model.images import ImagePatch, ImageUpdateSource
 from incus_actors.rest.routes.images import image_alias_routes, image_push_routes, image_routes
 
@@ -151,3 +152,15 @@ async def test_strangers_see_what_is_public(sites: list[Site]) -> None:
         for method, path in (("POST", "/1.0/images"), ("DELETE", f"/1.0/images/{shown}")):
             async with session.request(method, path, data=aiohttp.BytesPayload(b"x")) as response:
                 assert response.status == 403
+
+
+async def test_what_comes_with_a_token_counts_as_an_operation_of_who_made_that(sites: list[Site], monkeypatch) -> None:
+    """As a stranger's there was no end to them."""
+    there = sites[1]
+    token = await there.ask("POST", "/1.0/images", {"source": {"mode": "push", "fingerprint": "a" * 64}})
+    (made,) = there.door.gateway.operations.running()
+    made.caller = Caller("tls", "ab12", "", projects=frozenset({"default"}), trusted=True)
+    monkeypatch.setattr("incus_actors.gateway.operations.OF_TENANT_MAX", 0)
+    headers = {"X-Incus-secret": token["metadata"]["metadata"]["secret"], "X-Incus-fingerprint": "a" * 64}
+    answer = await there.ask("POST", "/1.0/images", stranger=True, headers=headers, data=b"x")
+    assert "operations of this client are running" in answer["error"]

@@ -20,7 +20,7 @@ from aiohttp import web
 from incus_actors import lazy
 from incus_actors.actors.images.images import IncomingImage
 from incus_actors.drivers.images.pulled import Download, Line, Pulled
-from incus_actors.errors import BadRequestError, MemberError
+from incus_actors.errors import BadRequestError, MemberError, NotFoundError
 from incus_actors.gateway.forwarding import is_accepted
 
 with lazy.imports():
@@ -89,9 +89,12 @@ def _text(answer: HTTPResponse) -> str:
 
 
 async def send_image(request: web.Request, files: ImageFiles) -> web.StreamResponse:
-    """Answer with the files of an image in the private format, with `?from=` from a byte on. Raises BadRequestError."""
+    """Answer with the files of an image in the private format, with `?from=` from a byte on. Raises BadRequestError, NotFoundError."""
     paths = [files.metadata_file, *([files.rootfs_file] if files.rootfs_file is not None else [])]
-    sizes = [(await asyncio.to_thread(path.stat)).st_size for path in paths]
+    try:
+        sizes = [(await asyncio.to_thread(path.stat)).st_size for path in paths]
+    except FileNotFoundError:  # its removal was under way when it was found
+        raise NotFoundError("Image not found") from None
     begin = request.query.get("from", "0")
     if not _OFFSET.fullmatch(begin) or int(begin) > sum(sizes):
         raise BadRequestError("Invalid offset")
@@ -111,8 +114,11 @@ async def send_image(request: web.Request, files: ImageFiles) -> web.StreamRespo
 
 
 async def write_file(response: web.StreamResponse, path: Path, begin: int = 0) -> None:
-    """Send a file from a byte on; read in a thread, paced by the peer."""
-    file = await asyncio.to_thread(path.open, "rb")
+    """Send a file from a byte on; read in a thread, paced by the peer. Raises NotFoundError."""
+    try:
+        file = await asyncio.to_thread(path.open, "rb")
+    except FileNotFoundError:
+        raise NotFoundError("Image not found") from None
     try:
         file.seek(begin)
         while chunk := await asyncio.to_thread(file.read, _CHUNK_BYTES):

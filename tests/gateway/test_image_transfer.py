@@ -14,7 +14,7 @@ from aiohttp.test_utils import TestServer
 
 from incus_actors.drivers.images.base import ImageFiles
 from incus_actors.drivers.images.pulled import Pulled
-from incus_actors.errors import MemberError
+from incus_actors.errors import MemberError, NotFoundError
 from incus_actors.gateway.image_transfer import MemberImages, send_image
 
 METADATA, ROOTFS = os.urandom(700_000), os.urandom(2_000_000)
@@ -92,3 +92,10 @@ async def test_one_that_never_ends_is_given_up(tmp_path: Path) -> None:
     with pytest.raises(MemberError, match="unexpected EOF"):
         await fetched(sender)
     assert len(sender.asked) == 4
+
+
+async def test_an_image_that_has_just_been_removed_is_not_found(tmp_path: Path) -> None:
+    files = ImageFiles("a" * 64, tmp_path / "gone", None, 1, "tar", "")
+    nobody: Any = None
+    with pytest.raises(NotFoundError):
+        await send_image(nobody, files)

@@ -19,7 +19,7 @@ from incus_actors.actors.instances.snapshot_plans import check_no_plan
 from incus_actors.consensus.commit import Expect
 from incus_actors.drivers.images import metadata as files
 from incus_actors.drivers.storage.pool_threads import on_pool
-from incus_actors.errors import MemberError
+from incus_actors.errors import BadRequestError, MemberError
 from incus_actors.model.caller import Caller
 from incus_actors.services.instances.instances import InstanceService
 from incus_actors.services.urls import url_of
@@ -72,7 +72,10 @@ class MetadataService:
         """Raises BadRequestError while the instance moves, also if that has begun meanwhile: the change may have been left behind."""
         instance_id = self._instances.record(*instance).id
         check_no_plan(self._host, instance_id)
-        await self._at(instance, work)
+        try:
+            await self._at(instance, work)
+        except OSError as error:  # its root disk is full, or its image has a directory there
+            raise BadRequestError(f"The metadata can't be written: {error.strerror}") from error
         await self._instances.check_ours(instance_id)  # the body may have taken long
         check_no_plan(self._host, instance_id)
 
@@ -139,7 +142,10 @@ class MetadataService:
         self, instance: tuple[str, str], name: str, content: bytes, caller: Caller | None = None
     ) -> None:
         """Make or replace one. Raises MemberError "Invalid template filename"."""
-        await self._write(instance, lambda volume: files.write_template(volume, name, content))
+        async with self._changing.setdefault(
+            instance, asyncio.Lock()
+        ):  # they are counted, and written through one file
+            await self._write(instance, lambda volume: files.write_template(volume, name, content))
         self._tell("instance-metadata-template-created", instance, caller, path=name)
 
     async def delete_template(self, instance: tuple[str, str], name: str, caller: Caller | None = None) -> None:

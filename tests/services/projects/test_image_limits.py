@@ -169,3 +169,14 @@ async def test_deleted_output_takes_no_space_while_its_command_goes_on(machine):
         reader.feed_eof()
         await recording
         assert file.read() == b""
+
+
+async def test_templates_that_come_together_are_counted_and_what_cant_be_written_is_a_refusal(machine, monkeypatch):
+    monkeypatch.setattr("incus_actors.drivers.images.metadata.TEMPLATES_MAX", 2)
+    await machine.create(source=NOTHING, devices=root("100KiB"))
+    service, instance = machine.instances.metadata, ("default", "c1")
+    puts = (service.put_template(instance, f"t{number}", bytes(1 << 16)) for number in range(12))
+    await asyncio.gather(*puts, return_exceptions=True)
+    assert await service.templates(instance) == ["t0", "t1"]
+    with pytest.raises(ApiError, match="File name too long"):
+        await service.delete_template(instance, "\u00e9" * 200)

@@ -104,10 +104,11 @@ class PathTrees(PoolPaths):
 
     async def snapshots(self, volume: VolumeSpec) -> list[str]:
         """Return the names of the snapshots that are there, sorted."""
-        directory = self._snapshots_of(volume)
-        if not await on_pool(directory.is_dir):
+        try:
+            found = await listed(self._snapshots_of(volume))
+        except (FileNotFoundError, NotADirectoryError):  # it goes with the last one, at any moment
             return []
-        return sorted(entry.name for entry in await listed(directory) if not entry.name.startswith("."))
+        return sorted(entry.name for entry in found if not entry.name.startswith("."))
 
     # --- pools ----------------------------------------------------------------------------------------------
 

@@ -283,6 +283,13 @@ async def test_a_refresh_leaves_nothing_beside_the_disk_of_a_custom_volume(stora
     assert [entry.name for entry in volume.iterdir()] == [DISK_FILE]
 
 
+async def test_the_last_snapshot_may_go_while_they_are_listed(
+    storage: DirStorage, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(Path, "is_dir", lambda _path: True)  # as it was a moment ago
+    assert await storage.snapshots(VolumeSpec(POOL, "c1")) == []
+
+
 def test_templates_have_an_end(tmp_path: Path) -> None:
     for number in range(TEMPLATES_MAX):
         write_template(tmp_path, f"t{number}", b"")

@@ -8,7 +8,8 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
-from collections.abc import AsyncGenerator, AsyncIterator, Callable
+from collections import Counter
+from collections.abc import AsyncGenerator, AsyncIterator, Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
 from functools import partial
 from pathlib import Path
@@ -45,6 +46,20 @@ _PROGRAMS = ("btrfs", "mkfs.btrfs", "mount", "umount", "losetup", "blkid", "tar"
 WRITE_EVERY_S = 0.3  #: while an image is unpacked
 
 
+def _number_of(subvolume: Path) -> int:
+    """Return what tells it from all others, in any pool. Raises OSError."""
+    return subvolume.lstat().st_dev
+
+
+@contextlib.contextmanager
+def _among(counter: Counter[int], number: int) -> Iterator[None]:
+    counter[number] += 1
+    try:
+        yield
+    finally:
+        counter -= Counter([number])
+
+
 class BtrfsStorage(BtrfsPools):
     """The StorageDriver "btrfs"."""
 
@@ -58,6 +73,7 @@ class BtrfsStorage(BtrfsPools):
         self.generations: Generations | None = self._generations
         self._freeing = Freeing()
         self._nested: dict[Path, Nested] = {}
+        self._readers, self._going = Counter[int](), Counter[int]()  #: of snapshots, whatever their names are by now
         self.is_restricted: Callable[[str], bool] = lambda _project: False  #: see Nests
 
     def nested(self, path: Path) -> Nested:
@@ -177,8 +193,13 @@ class BtrfsStorage(BtrfsPools):
     async def delete_snapshot(self, volume: VolumeSpec, snapshot: str) -> None:
         """Remove a snapshot, or leave it under its name: one that is still being sent can't go yet, and whoever tries again finds it by that.
         Idempotent. Raises DriverError."""
-        path = self.snapshot_path(volume, snapshot)
-        await self.drop_tree(path)
+        path, number = self.snapshot_path(volume, snapshot), 0
+        with contextlib.suppress(FileNotFoundError):
+            number = await on_pool(_number_of, path)
+        if self._readers[number]:
+            raise DriverError(f'Snapshot "{snapshot}" is being read: it goes when that has ended')
+        with _among(self._going, number):
+            await self.drop_tree(path)
         with contextlib.suppress(OSError):
             await on_pool(path.parent.rmdir)  # only the last one succeeds
 
@@ -239,10 +260,19 @@ class BtrfsStorage(BtrfsPools):
     async def readable(self, volume: VolumeSpec, snapshot: str) -> AsyncIterator[Path]:
         """Give a snapshot: the one that is named, or one of this moment. The subvolumes inside are put into one that is made for that."""
         async with super().readable(volume, snapshot) as path, contextlib.AsyncExitStack() as made:
+            if snapshot:  # what is left of a deleted one is all to tar and rsync
+                made.enter_context(_among(self._readers, await self._staying(path)))
             kept = path if snapshot else await made.enter_async_context(self._moment(volume, path))
             if await in_thread(self.nested(path).has_any, kept):
                 kept = await made.enter_async_context(self._moment(volume, kept, whole=True))
             yield kept
+
+    async def _staying(self, snapshot: Path) -> int:
+        """Return the number of a snapshot. Raises DriverError if it is gone, or about to be."""
+        with contextlib.suppress(FileNotFoundError):
+            if (number := await on_pool(_number_of, snapshot)) not in self._going:
+                return number
+        raise DriverError(f'Snapshot "{snapshot.name}" has been deleted')
 
     @contextlib.asynccontextmanager
     async def _moment(self, volume: VolumeSpec, path: Path, *, whole: bool = False) -> AsyncIterator[Path]:

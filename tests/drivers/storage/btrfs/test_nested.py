@@ -276,3 +276,15 @@ async def test_a_dir_pool_on_btrfs_copies_and_removes_them(driver: BtrfsStorage,
     assert (source / "copy/layer/file").read_bytes() == b"lib/layer"
     await plain.drop_tree(source / "lib")
     assert not (source / "lib").exists()
+
+
+async def test_a_snapshot_stays_while_it_is_read(driver, pool):
+    """tar and rsync ended well with what they had until it went."""
+    await driver.create_volume(plain := custom(pool, "plain"))
+    await driver.create_snapshot(plain, "s")
+    async with driver.readable(plain, "s"):
+        await driver.rename_snapshot(plain, "s", "t")
+        with pytest.raises(DriverError, match="being read"):
+            await driver.delete_snapshot(plain, "t")
+    await driver.delete_snapshot(plain, "t")
+    assert await driver.snapshots(plain) == []

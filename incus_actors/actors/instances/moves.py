@@ -40,7 +40,7 @@ from incus_actors.model.architectures import number_of
 from incus_actors.model.transaction import NOTHING, Transaction, joined
 from incus_actors.state.queries import instance_snapshots as snapshot_queries
 from incus_actors.state.queries import instances as queries
-from incus_actors.state.queries import leases
+from incus_actors.state.queries import leases, plans
 from incus_actors.state.queries import volumes as volume_queries
 from incus_actors.state.queries.attached import AttachedVolumes, going
 from incus_actors.state.queries.instances import InstanceRecord
@@ -116,6 +116,7 @@ class MovePlans:
             raise BadRequestError("The instance is there already")
         if options.live and (reason := live.obstacle(host, record)):  # it may have got a disk, or been frozen, since
             raise BadRequestError(f"The instance can't be moved while it runs: {reason}")
+        check_attached(host, record)
         old_volume_id = self._volume_id(record)
         backups = None if to == host.member_id() else leaving(host, old_volume_id, options.sent)
         if not options.live and self._stays_itself(record, volume, options, work):
@@ -313,6 +314,14 @@ class MovePlans:
             await forget_moments(self._host, self._system, self._host.volume_of(self._host.record(work.subject_id)))
         except ApiError as problem:
             _log.warning("instance %d may keep snapshots of its move until the next one: %s", work.subject_id, problem)
+
+
+def check_attached(host: Host, record: InstanceRecord) -> None:
+    """Raise BadRequestError while a volume that would go along gets other files: its way back would stay here. From now on none does
+    (`VolumeTools.replacing`)."""
+    for row in AttachedVolumes(host.database()).of(record).volumes:
+        if row.id in host.replaced_volumes or plans.refreshes(host.database(), "volume", row.id):
+            raise BadRequestError(f'Its volume "{row.name}" is being restored or refreshed')
 
 
 def change_of(host: Host, record: InstanceRecord, devices: dict[str, dict[str, str]]) -> InstanceChange:

@@ -206,6 +206,10 @@ class VolumeTools:
         """Give a volume other files in this block, while no instance has it: what that wrote would be lost. Raises MemberError."""
         if self.running_users(row):
             raise MemberError(f"Cannot {how} custom volume used by running instances")
+        for use in queries.uses(self.host.database(), pool=row.pool).of(row):
+            plan = plan_queries.about(self.host.database(), "instance", use.id) if use.kind == "instance" else None
+            if plan is not None and plan.kind == "instance.move":
+                raise MemberError(f"Cannot {how} custom volume of an instance that is being moved")
         self.host.replaced_volumes[row.id] += 1
         try:
             yield

@@ -19,7 +19,7 @@ from incus_actors.drivers.base import DriverError
 from incus_actors.drivers.storage.generations import Captured
 from incus_actors.drivers.storage.specs import Usage
 from incus_actors.errors import BadRequestError, ConflictError, MemberError, NotFoundError
-from incus_actors.model.instances import InstanceSnapshotsPost, InstanceStatePut
+from incus_actors.model.instances import InstancePost, InstanceSnapshotsPost, InstanceStatePut
 from incus_actors.model.volumes import SnapshotsPost, VolumePost, VolumePut, VolumeSource, VolumesPost
 from incus_actors.tasks import spawn
 
@@ -207,4 +207,23 @@ async def test_nobody_waits_for_the_refresh_of_an_instance_nor_keeps_a_half_of_i
     kept = Kept(record, machine.host.volume_of(record), Chain("1-a", 0, "x", set()))
     await sender.capture([kept])
     assert (kept.chain.own, generations.drop.call_count) == (set(), 1)
+    await end()
+
+
+async def test_no_instance_moves_beside_the_refresh_of_its_volume(machine, monkeypatch):
+    """It took a half along, which nobody could take back there."""
+    refreshes, row, moves = (
+        machine.volumes.copies._refreshes,
+        machine.volumes.tools.find(at("v")),
+        machine.instances.moves,
+    )
+    move = await moves.check("default", "c1", InstancePost(migration=True, name="c2"), "")
+    end = await held(monkeypatch, machine.storage, "clone_tree", refreshes.refresh(row, None, nothing))
+    with pytest.raises(BadRequestError, match="being restored or refreshed"):
+        await moves.move(move, ignore)
+    await end()
+    (machine.volume("c1") / "rootfs").mkdir(exist_ok=True)
+    end = await held(monkeypatch, machine.storage, "take_in", moves.move(move, ignore))
+    with pytest.raises(MemberError, match="being moved"):
+        await refreshes.refresh(row, None, nothing)
     await end()

@@ -21,7 +21,7 @@ from msgspec import Struct, field
 from multidict import CIMultiDict, CIMultiDictProxy
 from yarl import URL
 
-from incus_actors.errors import BadRequestError, NotFoundError
+from incus_actors.errors import BadRequestError, MemberError, NotFoundError
 from incus_actors.gateway.access import CALLER
 from incus_actors.gateway.channels import CHANNEL, CLAIM, UNASKED, Channel
 from incus_actors.gateway.upgrades import STARTED
@@ -156,6 +156,9 @@ class Calls:
             match.freeze()
             request.matched(match)
             response = await match.handler(request)
+            # That is how an answer is broken off which another member gave: over HTTP the client would see it
+            if channel is None and line.transport is not None and line.transport.is_closing():
+                raise MemberError("The member that answered has ended before all had come")
             return await _finished(request, response)
         except Exception as failure:
             if request is None or STARTED not in request:

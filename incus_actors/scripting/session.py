@@ -182,7 +182,9 @@ class Session:
         except ConnectionError:
             _log.debug("%s: nobody waits for it any more", call.name)
         except Exception as failure:
-            _log.warning("%s broke off: %s", call.name, failure, exc_info=failure)
+            _log.warning(
+                "%s broke off: %s", call.name, failure, exc_info=None if isinstance(failure, ApiError) else failure
+            )
             said = self._house.routes.told_to(self.caller, str(failure))
             await self.send(Data(call.id, end=True, error=f"the answer broke off: {said}"))
         finally:

@@ -6,10 +6,12 @@ import asyncio
 from collections import Counter
 from collections.abc import AsyncIterator
 from typing import Any, cast
+from unittest.mock import AsyncMock, Mock
 
 import msgspec
 import pytest
 import zmq
+from actor_kit import until
 from msgspec.structs import replace
 
 from incus_actors.client.wire import (
@@ -25,6 +27,7 @@ from incus_actors.client.wire import (
     from_member,
     from_script,
 )
+from incus_actors.errors import BadRequestError
 from incus_actors.gateway.journal import News
 from incus_actors.model.caller import Caller
 from incus_actors.rest import calls
@@ -214,3 +217,12 @@ async def test_sessions_count_by_key_and_not_by_address(house: House, monkeypatc
     finally:
         port.close()
         context.term()
+
+
+async def test_an_answer_that_breaks_off_for_a_known_reason_leaves_no_traceback(caplog) -> None:
+    routes = Mock(run=AsyncMock(side_effect=BadRequestError("stopped")), told_to=lambda _caller, text: text)
+    script = Script(cast(Any, Mock(routes=routes)), Share())
+    script.session.take(Call(1, "instances.files.get"))
+    await until(lambda: script.heard)
+    assert script.heard[0].error == "the answer broke off: stopped"
+    assert not any(record.exc_info for record in caplog.records)

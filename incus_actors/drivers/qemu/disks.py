@@ -28,6 +28,7 @@ BUSES: Final = {"": "scsi", "auto": "scsi", "virtio-scsi": "scsi", "virtio-blk":
 CACHES: Final = {"": "writeback", "none": "none", "writeback": "writeback", "unsafe": "unsafe"}
 ROOT_NODE: Final = "root"  #: what QEMU calls the disk of a machine
 _ROOT_ALIAS: Final = "ua-root"  #: and libvirt its device
+_SPEED_MAX: Final = 10**15  #: libvirt takes no more
 
 
 def boot_order(devices: Mapping[str, Mapping[str, str]], name: str) -> int:
@@ -181,7 +182,7 @@ def speeds(device: Mapping[str, str]) -> dict[str, int]:
         number = text.removesuffix("iops")
         found[f"{way}_iops_sec"] = int(number) if text.endswith("iops") and number.isdecimal() else 0
         found[f"{way}_bytes_sec"] = parse_size_bytes(text) if text and not text.endswith("iops") else 0
-    return found
+    return {name: min(speed, _SPEED_MAX) for name, speed in found.items()}
 
 
 def serial(name: str) -> str:

@@ -11,7 +11,7 @@ from msgspec.structs import replace
 
 from incus_actors.drivers.base import DriverError, InstanceSpec
 from incus_actors.drivers.qemu.companions import mounts
-from incus_actors.drivers.qemu.disks import serial
+from incus_actors.drivers.qemu.disks import serial, speeds
 from incus_actors.drivers.qemu.domain import (
     Firmware,
     Surroundings,
@@ -315,3 +315,8 @@ def test_texts_stay_texts():
     plain = [one.tag for one in tree(machine({**PLAIN, "smbios11.x": "y"})).iter()]
     evil = "</entry></oemStrings><devices><disk/>&lt;]]>\"'"
     assert [one.tag for one in tree(machine({**PLAIN, "smbios11.x": evil})).iter()] == plain
+
+
+def test_no_disk_is_faster_than_libvirt_can_count() -> None:
+    """Its binding raised OverflowError, of which the instance's actor crashed."""
+    assert speeds({"limits.read": "9" * 30 + "iops"})["read_iops_sec"] == 10**15

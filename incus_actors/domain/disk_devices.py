@@ -30,7 +30,7 @@ def _propagation(value: str) -> None:
 
 
 def _throughput(value: str) -> None:
-    if not value.removesuffix("iops").isdecimal():
+    if not value.removesuffix("iops").isdecimal() or len(value) > len(f"{1 << 63}iops"):
         parse_size(value)
 
 

@@ -110,3 +110,9 @@ def test_required_has_an_older_name():
 )
 def test_the_place_inside_a_container(path, inside):
     assert inside_path(path) == inside
+
+
+def test_operations_a_second_are_a_number_that_can_be_read() -> None:
+    """Python reads none of 5,000 digits: the instance's actor crashed."""
+    with pytest.raises(BadRequestError, match="Invalid value"):
+        check_disk({**PATH, "limits.read": "9" * 5000 + "iops"}, container=True)

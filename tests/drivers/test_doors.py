@@ -261,6 +261,7 @@ ELSEWHERE = {
     "`is_public`": "drivers/images/test_web.py",
     "`check_disk`": "drivers/images/test_archive.py",
     "`open_saved`": "drivers/qemu/test_memory.py",
+    "`written_anew`": "drivers/qemu/test_memory.py",
     "`unpack`": "drivers/images/test_archive.py",
     "helpers/seccomp_helper.py": "drivers/helpers/test_seccomp_helper.py",
     "helpers/rootfs_helper.py": "drivers/test_rootfs.py",

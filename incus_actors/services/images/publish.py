@@ -12,7 +12,7 @@ from collections.abc import AsyncIterator, Callable
 from datetime import datetime
 from pathlib import Path
 
-from incus_actors.actors.host import STORAGE_PATH, Host
+from incus_actors.actors.host import STORAGE_PATH, Host, check_usable
 from incus_actors.actors.instances.snapshot_plans import check_whole
 from incus_actors.actors.runtime.system import ActorSystem
 from incus_actors.actors.storage.messages import ActivateVolume, VolumeUsage
@@ -109,6 +109,7 @@ class PublishService:
     @contextlib.asynccontextmanager
     async def _tree(self, record: InstanceRecord, snapshot: str) -> AsyncIterator[Path]:
         """Give the place of the files for as long as the block lasts: `rootfs/`, `metadata.yaml`, `templates/`."""
+        check_usable(record.phase)
         check_whole(self._host, record.id)
         volume = self._host.volume_of(record)
         await self._system.ref(STORAGE_PATH).ask(ActivateVolume(volume), deadline_s=60)

@@ -6,7 +6,7 @@ import asyncio
 import os
 from functools import partial
 from types import SimpleNamespace
-from unittest.mock import AsyncMock
+from unittest.mock import AsyncMock, Mock
 
 import pytest
 from instance_kit import ignore, machines
@@ -19,8 +19,10 @@ from incus_actors.drivers.base import DriverError
 from incus_actors.drivers.storage.generations import Captured
 from incus_actors.drivers.storage.specs import Usage
 from incus_actors.errors import BadRequestError, ConflictError, MemberError, NotFoundError
+from incus_actors.model.images import ImagesPost
 from incus_actors.model.instances import InstancePost, InstanceSnapshotsPost, InstanceStatePut
 from incus_actors.model.volumes import SnapshotsPost, VolumePost, VolumePut, VolumeSource, VolumesPost
+from incus_actors.services.images.publish import PublishService
 from incus_actors.tasks import spawn
 
 from .test_disk_limits import NOTHING, at, root
@@ -226,4 +228,14 @@ async def test_no_instance_moves_beside_the_refresh_of_its_volume(machine, monke
     end = await held(monkeypatch, machine.storage, "take_in", moves.move(move, ignore))
     with pytest.raises(MemberError, match="being moved"):
         await refreshes.refresh(row, None, nothing)
+    await end()
+
+
+async def test_who_publishes_does_not_wait_for_an_instance_that_is_being_made(machine, monkeypatch):
+    end = await held(monkeypatch, machine.storage, "hold", machine.create("c2", source=NOTHING, devices=root("1MiB")))
+    images, post = SimpleNamespace(aliases=Mock()), ImagesPost()
+    post.source.name = "c2"
+    async with asyncio.timeout(10):
+        with pytest.raises(BadRequestError, match="busy"):
+            await PublishService(machine.host, None, images).publish("default", post, ignore, ignore, None)
     await end()

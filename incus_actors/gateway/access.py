@@ -144,6 +144,11 @@ class Access:
             return stranger
         return self._client_caller(found, address, peer.fingerprint, peer.pem)
 
+    def narrowed(self, caller: Caller) -> Caller:
+        """Return somebody without the projects that he has lost since he came: he may have held back a body that names one."""
+        found = self.certificate(caller.username) if caller.limited else None
+        return caller.among(found.projects) if found is not None and found.restricted else caller
+
     def has_lost(self, caller: Caller) -> bool:
         """Return whether the rights that somebody came with over TLS are more than he has now."""
         if caller.protocol != "tls":

@@ -82,5 +82,6 @@ def gateway(request: web.Request) -> Gateway:
 
 
 def caller(request: web.Request) -> Caller:
-    """Return who asks; always set, `caller.trusted` is False for strangers."""
-    return caller_of(request)
+    """Return who asks; always set, `caller.trusted` is False for strangers. Of his projects those that he still has."""
+    found = caller_of(request)
+    return gateway(request).access.narrowed(found) if found.limited else found

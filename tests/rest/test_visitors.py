@@ -20,6 +20,7 @@ from aiohttp import web
 from gateway_kit import TestMember, client_pair, running_member, whoami
 
 from incus_actors.rest import http, visitors
+from incus_actors.rest.context import caller
 from incus_actors.rest.http import RouteSpec, read_body, sync
 from incus_actors.rest.listeners import _Listening
 from incus_actors.rest.routes.server.certificate_routes import change_certificate, delete_certificate
@@ -38,7 +39,13 @@ async def held(_request: web.Request) -> web.StreamResponse:
     raise AssertionError
 
 
+async def projects_of(request: web.Request) -> web.StreamResponse:
+    await read_body(request)
+    return sync(sorted(caller(request).projects or ()))
+
+
 ROUTES = [
+    RouteSpec("POST", "/1.0/projects", projects_of, project_scoped=True),
     RouteSpec("DELETE", "/1.0/certificates/{fingerprint}", delete_certificate, access="admin"),
     RouteSpec("PUT", "/1.0/certificates/{fingerprint}", change_certificate, access="admin"),
     RouteSpec("POST", "/1.0/held", held, project_scoped=True),
@@ -219,6 +226,26 @@ async def test_a_request_ends_when_its_project_is_another(member: TestMember, tm
         database.execute(change)
         assert project_names.look(meanings(database)) == {"p2"}
         assert (await asked).status == 409
+
+
+async def test_a_body_that_was_held_back_has_no_project_that_has_gone(member: TestMember, tmp_path: Path) -> None:
+    """It named that as the source of a copy, when another one had the name."""
+    database, access = member.database, member.gateway.access
+    for project in ("default", "p2"):
+        database.add_project(project)
+    pair = client_pair(tmp_path / "clients", "tenant")
+    database.add_certificate(pair.certificate_pem, 1, "tenant", ["default", "p2"])
+    access.refresh()
+
+    async def body() -> AsyncIterator[bytes]:
+        yield b"{"
+        await until(lambda: member.gateway.project_names._requests)
+        database.execute("DELETE FROM projects WHERE name = 'p2'")
+        access.refresh()
+        yield b"}"
+
+    async with member.tls_session(pair) as session, session.post("/1.0/projects", data=body()) as response:
+        assert (await response.json())["metadata"] == ["default"]
 
 
 async def test_who_removes_his_own_certificate_is_told_so(member: TestMember, tmp_path: Path) -> None:

@@ -128,13 +128,13 @@ class ImageAliasService:
         if queries.alias(self._host.database(), project, new_name) is not None:
             raise ConflictError(f'Alias "{new_name}" already exists')
         found = self._record(project, name)
-        await commit(self._host, transactions.rename_alias(found.id, new_name, found.project_id), new_name)
+        await commit(self._host, transactions.rename_alias(found.id, name, new_name, found.project_id), new_name)
         self._tell("image-alias-renamed", project, new_name, caller, {"old_name": name})
 
     async def delete(self, project: str, name: str, caller: Caller | None = None) -> None:
         """Remove an alias."""
         found = self._record(project, name)
-        await commit(self._host, transactions.delete_alias(found.id), name)
+        await commit(self._host, transactions.delete_alias(found.id, name, found.project_id), name)
         self._tell("image-alias-deleted", project, name, caller)
 
 

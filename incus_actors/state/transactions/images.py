@@ -269,17 +269,25 @@ def update_alias(alias_id: int, description: str, image_id: int, *guards: Guard)
     )
 
 
-def rename_alias(alias_id: int, name: str, project_id: int) -> Transaction:
+def _alias_has(alias_id: int, name: str, project_id: int) -> Guard:
+    """Its id alone won't do: once it is deleted, the next alias of any project gets that."""
+    sql = "SELECT COUNT(*) FROM images_aliases WHERE id = ? AND name = ? AND project_id = ?"
+    return Guard(sql, (alias_id, name, project_id), ((1,),), "gone")
+
+
+def rename_alias(alias_id: int, old: str, name: str, project_id: int) -> Transaction:
     """Return the rename of an alias. Conflicts: "exists", "gone"."""
     return Transaction(
         (Statement("UPDATE images_aliases SET name = ? WHERE id = ?", (name, alias_id)),),
-        (_alias_is(alias_id), _alias_free(name, project_id)),
+        (_alias_has(alias_id, old, project_id), _alias_free(name, project_id)),
         TOPICS,
     )
 
 
-def delete_alias(alias_id: int) -> Transaction:
+def delete_alias(alias_id: int, name: str, project_id: int) -> Transaction:
     """Return the removal of an alias. Conflict "gone"."""
     return Transaction(
-        (Statement("DELETE FROM images_aliases WHERE id = ?", (alias_id,)),), (_alias_is(alias_id),), TOPICS
+        (Statement("DELETE FROM images_aliases WHERE id = ?", (alias_id,)),),
+        (_alias_has(alias_id, name, project_id),),
+        TOPICS,
     )

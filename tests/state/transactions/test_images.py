@@ -86,8 +86,11 @@ def test_aliases(state):
     assert state.run(tx.update_alias(1, "new", 2)).applied
     assert queries.alias(state.database, "default", "a").alias.target == "cd" * 32
     assert state.run(tx.create_alias("b", "", 1, 1)).applied
-    assert state.run(tx.rename_alias(1, "b", 1)).label == "exists"
-    assert state.run(tx.rename_alias(1, "c", 1)).applied
+    assert state.run(tx.rename_alias(1, "a", "b", 1)).label == "exists"
+    # Who had read an alias of that id in another project, or under another name, meant one that is gone
+    for stale in (tx.delete_alias(1, "a", 2), tx.delete_alias(1, "z", 1), tx.rename_alias(1, "a", "c", 2)):
+        assert state.run(stale).label == "gone"
+    assert state.run(tx.rename_alias(1, "a", "c", 1)).applied
     assert [a.alias.name for a in queries.aliases(state.database, "default")] == ["b", "c"]
-    assert state.run(tx.delete_alias(1)).applied
-    assert state.run(tx.delete_alias(1)).label == "gone"
+    assert state.run(tx.delete_alias(1, "c", 1)).applied
+    assert state.run(tx.delete_alias(1, "c", 1)).label == "gone"

@@ -115,8 +115,6 @@ async def write_archive(
         raise DriverError(f"Failed to write the backup: {error.strerror or error}") from error
     finally:
         temporary.unlink(missing_ok=True)
-        with contextlib.suppress(OSError):  # it has this one, or others
-            path.parent.rmdir()
 
 
 async def remove_archive(path: Path) -> None:

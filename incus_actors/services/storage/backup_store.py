@@ -146,7 +146,11 @@ class BackupStore:
             path.parent.mkdir(mode=0o700, exist_ok=True)
             async with host.packing.turn(caller), self._items(contents, post, path) as items:
                 told = None if report is None else counter("", report, stage="create_backup")
-                await backup_files.write_archive(path, items, self._chosen(post), told, check_wanted)
+                try:
+                    await backup_files.write_archive(path, items, self._chosen(post), told, check_wanted)
+                finally:
+                    with contextlib.suppress(OSError):  # it stays with this archive in it, or others
+                        path.parent.rmdir()
             check_here()
 
         with self._plans.new("backup.create", details={VOLUME: str(row.id), NAME: post.name}) as plan:

@@ -17,7 +17,7 @@ import subprocess
 import sys
 import tempfile
 import time
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
 from pathlib import Path
 from typing import Any
@@ -185,12 +185,12 @@ async def member(directory: Path, port: int) -> None:
 class Process:
     """A member process."""
 
-    def __init__(self, root: Path, number: int, port: int) -> None:
+    def __init__(self, root: Path, number: int, port: int, program: Sequence[str]) -> None:
         directory = root / str(number)
         directory.mkdir()
         self.number = number
         self.process = subprocess.Popen(
-            [sys.executable, __file__, "--member", str(directory), "--port", str(port)],
+            [*program, "--member", str(directory), "--port", str(port)],
             stdin=subprocess.PIPE,
             stdout=subprocess.PIPE,
             text=True,
@@ -215,11 +215,11 @@ class Process:
 
 
 @contextmanager
-def processes() -> Iterator[list[Process]]:
+def processes(program: Sequence[str] = (sys.executable, __file__)) -> Iterator[list[Process]]:
     """Give three members that are no cluster yet; the first is a cluster of its own."""
     base = 21000 + secrets.randbelow(2000) * 4
     with tempfile.TemporaryDirectory(dir=WHERE) as root:
-        members = [Process(Path(root), number, base + 4 * number) for number in (1, 2, 3)]
+        members = [Process(Path(root), number, base + 4 * number, program) for number in (1, 2, 3)]
         try:
             members[0].ask("create")
             yield members

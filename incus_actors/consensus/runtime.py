@@ -251,15 +251,16 @@ class ConsensusRuntime(Consensus):
             loop.call_soon(self._send_reads)
         self._read_round.append(future)
         self._read_deadline_ms = max(self._read_deadline_ms, self._clock.monotonic_ms() + int(timeout_s * 1000))
+        # Half the cost of asyncio.timeout, and an answer that was there in time wins however late this loop is
+        timer = loop.call_later(min(timeout_s, _FULL_READ_S) if self.status().disk_full else timeout_s, _expire, future)
         try:
-            async with asyncio.timeout(min(timeout_s, _FULL_READ_S) if self.status().disk_full else timeout_s):
-                answer = await future
+            answer = await future
         except TimeoutError:
-            if future.cancelled():
-                if self.status().disk_full:
-                    raise own_disk_full("it lags behind the others; ?consistency=stale reads what it has") from None
-                raise no_leader(self.status()) from None
-            answer = future.result()  # it was there in time: this loop is late
+            if self.status().disk_full:
+                raise own_disk_full("it lags behind the others; ?consistency=stale reads what it has") from None
+            raise no_leader(self.status()) from None
+        finally:
+            timer.cancel()
         if answer.status != "applied":
             raise refusal(answer, self.status())
         return answer.index
@@ -430,3 +431,8 @@ class ConsensusRuntime(Consensus):
         for future in itertools.chain.from_iterable(waiting):
             if not future.done():
                 future.set_result(unknown)
+
+
+def _expire(future: asyncio.Future[fx.Resolve]) -> None:
+    if not future.done():
+        future.set_exception(TimeoutError())

@@ -195,7 +195,7 @@ def definition(spec: InstanceSpec, around: Surroundings) -> str:
         *([tag("cputune", *pins)] if pins else []),
         *([tag("sysinfo", tag("oemStrings", *entries), type="smbios")] if entries else []),
         tag("os", *_boot(spec, around, smbios=bool(entries))),
-        tag("features", tag("acpi"), *([tag("smm", state="on")] if around.firmware and around.firmware.secure else [])),
+        tag("features", *_features(around)),
         _processor_model(around),
         tag("clock", tag("timer", name="hpet", present="no"), offset="utc"),  # on a busy host its ticks get lost
         tag("on_reboot", text="restart"),
@@ -238,6 +238,14 @@ def _boot(spec: InstanceSpec, around: Surroundings, *, smbios: bool) -> Iterator
         yield tag("nvram", text=str(variables_file(spec)), template=around.firmware.variables)
     if smbios:
         yield tag("smbios", mode="sysinfo")
+
+
+def _features(around: Surroundings) -> Iterator[Element]:
+    yield tag("acpi")
+    if around.firmware and around.firmware.secure:
+        yield tag("smm", state="on")
+    if not around.accelerated:  # else a guest that keeps changing its code fills a GiB with translations of it
+        yield tag("tcg", tag("tb-cache", text="128", unit="MiB"))
 
 
 def _processor_model(around: Surroundings) -> Element:

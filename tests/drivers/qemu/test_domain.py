@@ -63,6 +63,7 @@ def disks(spec: InstanceSpec) -> list[tuple[str, ...]]:
         ({}, "memory", "1024"),
         ({"limits.memory": "25%"}, "memory", "2048"),
         ({"limits.memory": "512MiB"}, "memory", "512"),
+        ({}, "features/tcg/tb-cache", "128"),
         ({}, "vcpu/@current", "1"),
         ({}, "vcpu", "4"),  # room for all that the host has
         ({"limits.cpu": "3"}, "vcpu/@current", "3"),

@@ -215,9 +215,10 @@ class Host(Struct, dict=True):
     departures: dict[str, Leaving] = field(default_factory=dict)  #: by a secret name
     #: Of machines that move while they run: a secret name → what joins another member to it (actors/instances/live.py)
     sockets: dict[str, Callable[[Wire], Awaitable[None]]] = field(default_factory=dict)
-    #: Custom volumes, by id, that are being copied in order to be removed: no instance is given one
+    #: Custom volumes, by id, that are about to lose their place, or are copied for that: no instance is given one
     leaving_volumes: set[int] = field(default_factory=set)
     replaced_volumes: Counter[int] = field(default_factory=Counter)  #: nor one that is being restored or refreshed
+    given: disks.GivenVolumes = field(default_factory=disks.GivenVolumes)
     #: When its plan was made → why an instance that came does not run
     arrived: dict[str, str] = field(default_factory=dict)
     exposed_s: Callable[[], Mapping[int, float]] = dict  #: instance → what would be lost if this member died now

@@ -252,6 +252,7 @@ HELPED = ("mount_at_target", "enter", "host_name")
 #: What stands in a row of the documentation → the test of that door, where such words are not what is given.
 ELSEWHERE = {
     "`open_disk`": "drivers/storage/test_raw_stream.py",
+    "`GivenVolumes`": "services/projects/test_replaced_volumes.py",
     "`hide`": "drivers/lxc/test_liblxc.py",
     "`import_nothing`": "drivers/helpers/test_inside.py",
     "`leave_keys`": "drivers/lxc/test_liblxc.py",

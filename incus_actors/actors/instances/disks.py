@@ -8,7 +8,8 @@ from __future__ import annotations
 
 import contextlib
 import os
-from collections.abc import AsyncGenerator, Mapping
+from collections import Counter
+from collections.abc import AsyncGenerator, Callable, Iterator, Mapping
 from pathlib import Path, PurePosixPath
 from typing import TYPE_CHECKING
 
@@ -61,7 +62,7 @@ def _row(host: Host, project: str, device: Mapping[str, str]) -> VolumeRow:
     )
     if not found or found[0].phase in (Phase.CREATING, Phase.DELETING):
         raise BadRequestError("Failed loading custom volume: Storage volume not found")
-    if found[0].id in host.leaving_volumes:
+    if found[0].id in host.leaving_volumes or found[0].phase is Phase.RENAMING:
         raise BadRequestError("Failed loading custom volume: It is being moved")
     # The plan of a refresh outlasts a crash
     if found[0].id in host.replaced_volumes or plan_queries.refreshes(database, "volume", found[0].id):
@@ -251,6 +252,47 @@ def held(host: Host, volume: VolumeSpec, snapshot: str) -> contextlib.AbstractAs
     if record is None or record.node_id != host.member_id():
         return contextlib.nullcontext()
     return host.driver.still(host.status_spec(record))
+
+
+class GivenVolumes:
+    """Which custom volumes the instances of this member were given, by ids, whatever their rows say by now.
+
+    Drivers go by paths, also long after they were told: a start takes seconds, a container that reboots mounts them again. Meanwhile a profile can
+    lose the disk. If another volume got the name, QEMU would open a tenant's link, or a container get the tree of a disk.
+    """
+
+    def __init__(self) -> None:
+        self._under_way = Counter[int]()
+        self._of: dict[int, frozenset[int]] = {}
+
+    @contextlib.contextmanager
+    def giving(self, instance: int, volumes: frozenset[int]) -> Iterator[None]:
+        """Give an instance just these in the block; if that fails, it may have those of before, too."""
+        self._of[instance] = self._of.get(instance, frozenset()) | volumes
+        self._under_way.update(volumes)
+        try:
+            yield
+            self._of[instance] = volumes
+        finally:
+            self._under_way -= Counter(volumes)
+            if not self._of.get(instance):
+                self._of.pop(instance, None)
+
+    def is_held(self, volume: int, runs: Callable[[int], bool]) -> bool:
+        """Return whether a volume is being given, or an instance has it that `runs`."""
+        if volume in self._under_way:
+            return True
+        for instance in [one for one, volumes in self._of.items() if volume in volumes]:
+            if runs(instance):
+                return True
+            del self._of[instance]
+        return False
+
+
+def giving(host: Host, record: InstanceRecord) -> contextlib.AbstractContextManager[None]:
+    """Have a driver give an instance its devices in this block: its custom volumes keep their places. Raises BadRequestError."""
+    devices = filter(is_volume, record.expanded_devices.values())
+    return host.given.giving(record.id, frozenset(_row(host, record.project, device).id for device in devices))
 
 
 def volumes_of(host: Host, project: str, devices: Devices) -> list[VolumeSpec]:

@@ -80,7 +80,7 @@ class InstanceActor(Actor):
             spec = self._host.status_spec(record)
             if self._host.driver.status(spec) in (RunStatus.RUNNING, RunStatus.FROZEN):
                 self._watch(spec)
-                self._updates.profiles.found(record)
+                self._updates.found(record)
                 # Beside the mailbox: it may hold its directory, and whoever starts all of us waits for this
                 self.context.run(self._host.guests.opened(record), name="guest API")
 
@@ -214,7 +214,7 @@ class InstanceActor(Actor):
         if status is RunStatus.RUNNING:
             raise BadRequestError("The instance is already running")
         check_allowed(self._host, record, caller)
-        with nics.name_taken(self._host, record):
+        with nics.name_taken(self._host, record), disks.giving(self._host, record):
             await self._start_now(record, caller, action)
 
     async def _start_now(self, record: InstanceRecord, caller: Caller | None, action: str) -> None:

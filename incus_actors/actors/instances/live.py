@@ -147,16 +147,17 @@ async def take_in(host: Host, system: ActorSystem, record: InstanceRecord, live:
     for volume in (host.volume_of(here), *disks.volumes_of(host, here.project, here.expanded_devices)):
         await system.ref(STORAGE_PATH).ask(ActivateVolume(volume), deadline_s=ACTIVATE_S)
     driver, spec = _driver(host, here), host.spec(here)
-    async with (
-        driver.expect(spec, live.shape) as sockets,
-        connect(record.node_id, live.disk) as disk,
-        connect(record.node_id, live.memory) as memory,
-        _ended(
-            spawn(carry(sockets.disk.dup(), disk), name=f"disk of {record.name}"),
-            spawn(carry(sockets.memory.dup(), memory), name=f"memory of {record.name}"),
-        ),
-    ):
-        await driver.receive(spec)
+    with disks.giving(host, here):
+        async with (
+            driver.expect(spec, live.shape) as sockets,
+            connect(record.node_id, live.disk) as disk,
+            connect(record.node_id, live.memory) as memory,
+            _ended(
+                spawn(carry(sockets.disk.dup(), disk), name=f"disk of {record.name}"),
+                spawn(carry(sockets.memory.dup(), memory), name=f"memory of {record.name}"),
+            ),
+        ):
+            await driver.receive(spec)
 
 
 async def arrived(host: Host, instance_id: int) -> None:

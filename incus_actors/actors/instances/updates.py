@@ -6,6 +6,7 @@ InstanceActor only, one change at a time; must never start or stop anything.
 
 from __future__ import annotations
 
+import contextlib
 import logging
 from collections.abc import Awaitable, Callable, Sequence
 
@@ -42,6 +43,13 @@ class Updates:
         self._host = host
         self._system = system
         self.profiles = ProfileUpdate(host, self._follow)
+
+    def found(self, record: InstanceRecord) -> None:
+        """It runs, since an earlier life of the daemon; most likely with this."""
+        # With a volume that is missing its driver knows of no disks
+        with contextlib.suppress(BadRequestError), disks.giving(self._host, record):
+            pass
+        self.profiles.found(record)
 
     async def apply(self, before: InstanceRecord, message: Update) -> None:
         """First the machine, then the rows; when the rows can't be changed, the machine goes back. Raises ApiError."""
@@ -129,9 +137,10 @@ class Updates:
             await self._system().ref(STORAGE_PATH).ask(ActivateVolume(volume), deadline_s=60)
         await nics.networks_ready(self._host, self._system(), record)
         spec = self._host.spec(record)
-        await self._host.driver.apply_limits(spec)
-        await self._host.leases.expect(record.id, spec)
-        await self._host.driver.update_devices(spec)
+        with disks.giving(self._host, record):
+            await self._host.driver.apply_limits(spec)
+            await self._host.leases.expect(record.id, spec)
+            await self._host.driver.update_devices(spec)
 
     async def _follow_or_back(self, before: InstanceRecord, after: InstanceRecord) -> None:
         try:
@@ -199,7 +208,8 @@ class Updates:
         try:
             record = self._host.record(instance_id)
             if not (stopping or record.phase) and self._host.status(record) is RunStatus.RUNNING:
-                await self._host.driver.update_devices(self._host.spec(self.profiles.wanted(record)))
+                with disks.giving(self._host, wanted := self.profiles.wanted(record)):
+                    await self._host.driver.update_devices(self._host.spec(wanted))
         except ApiError as error:
             _log.warning("instance %d doesn't follow the hardware: %s", instance_id, error)
 

@@ -24,6 +24,7 @@ from incus_actors.drivers.qemu.domain import free_port, interface, memory_mib, p
 from incus_actors.drivers.qemu.hypervisor import Hypervisor
 from incus_actors.drivers.qemu.layout import layout_of
 from incus_actors.drivers.qemu.tree import read, written
+from incus_actors.drivers.storage.raw_stream import open_disk
 from incus_actors.errors import BadRequestError
 
 if TYPE_CHECKING:
@@ -202,7 +203,7 @@ def _attach(domain: Any, element: Element) -> None:
         files = []
         for mode in modes:
             try:
-                files.append(os.open(path, mode | os.O_CLOEXEC))
+                files.append(open_disk(path, mode))
             except OSError as error:
                 raise DriverError(f"{path}: {error.strerror}") from error
             opened.callback(os.close, files[-1])

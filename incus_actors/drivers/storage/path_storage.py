@@ -242,7 +242,8 @@ class PathStorage(PathTrees):
     async def create_snapshot(self, volume: VolumeSpec, snapshot: str) -> None:
         """Keep the volume as it is now; return when that is on the disk. Raises DriverError if the name is taken."""
         path = self.snapshot_path(volume, snapshot)
-        await self.clone_snapshot(self.volume_path(volume), path)
+        source = await self.activate_volume(volume)  # one that is gone gets no directory of snapshots
+        await self.clone_snapshot(source, path)
         await self.persist(path)
 
     async def clone_snapshot(self, source: Path, path: Path) -> None:

@@ -216,8 +216,7 @@ class VolumeCopyService:
         pool, project = post.pool or address.pool, post.project or address.project
         here = replace(address, member_id=tools.host.member_id())
         snapshots = tools.snapshots(row)
-        tools.host.leaving_volumes.add(row.id)  # what an instance wrote from now on would be left behind
-        try:
+        with tools.leaving(row):  # what an instance wrote from now on would be left behind
             await self.copy(pool, project, target, report, caller, instead_of=row.id)
             new = replace(here, pool=pool, project=project, name=post.name)
             new_id = tools.find(new, here=True).id
@@ -228,8 +227,6 @@ class VolumeCopyService:
             await tools.commit(joined(transactions.repoint(renaming(tools.host, row, post.name), pool), backups))
             with contextlib.suppress(NotFoundError):
                 await self._volumes.delete(here, caller, moved=True)
-        finally:
-            tools.host.leaving_volumes.discard(row.id)
 
     async def _share_backups(self, row: VolumeRow, new_id: int) -> str:
         """Give the copy the files of a volume's backups, too; return why it hasn't all, "" if it has."""
@@ -245,7 +242,7 @@ class VolumeCopyService:
     def _overtaken(self, row: VolumeRow, snapshots: Sequence[SnapshotRow]) -> str:
         """Return why the copy can't take the place of a volume, "" if it can: what was under way when its move began has gone on."""
         tools = self._tools
-        if tools.running_users(row):
+        if tools.is_in_use(row):
             return "Volume is still in use by running instances"
         same = queries.by_id(tools.host.database(), row.id) == row and tools.snapshots(row) == snapshots
         return (

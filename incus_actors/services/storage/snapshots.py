@@ -9,6 +9,7 @@ from __future__ import annotations
 import re
 from collections.abc import Collection
 from datetime import UTC, datetime, timedelta
+from functools import partial
 
 from incus_actors.actors.storage.messages import CreateSnapshot
 from incus_actors.actors.storage.plans import NAME
@@ -21,10 +22,19 @@ from incus_actors.model.instances import ZERO_TIME
 from incus_actors.model.phases import Phase
 from incus_actors.model.volumes import Snapshot, SnapshotPut, SnapshotsPost
 from incus_actors.services.projects import guard as project_guard
-from incus_actors.services.storage.volume_tools import NOT_FOUND, NOT_ON_MEMBER, VolumeAddress, VolumeTools, rfc3339
+from incus_actors.services.storage.volume_tools import (
+    BUSY,
+    NOT_FOUND,
+    NOT_ON_MEMBER,
+    VolumeAddress,
+    VolumeTools,
+    rfc3339,
+)
+from incus_actors.state.queries import volumes as queries
 from incus_actors.state.queries.volumes import SnapshotRow, VolumeRow
 from incus_actors.state.transactions import unchanged
 from incus_actors.state.transactions import volumes as transactions
+from incus_actors.state.transactions.plans import volume_stays
 from incus_actors.state.transactions.volumes import NewSnapshot
 
 PATTERN_CHARACTERS_MAX = 1000  #: what a layout becomes may be hundreds of times as long
@@ -100,15 +110,23 @@ class VolumeSnapshotService:
         with tools.plans.new("volume_snapshot.create") as plan:
             try:
                 transaction = transactions.create_snapshot(row.id, tools.host.member_id(), new)
-                outcome = await commit(tools.host.consensus(), plan.in_(transaction))
+                outcome = await commit(tools.host.consensus(), plan.in_(transaction, volume_stays(row.id)))
             except DuplicateError:
                 raise ConflictError(f'Snapshot "{post.name}" already in use') from None
-            except TransactionConflictError:
-                raise NotFoundError(NOT_FOUND) from None
+            except TransactionConflictError as conflict:
+                raise (BadRequestError(BUSY) if conflict.label == "busy" else NotFoundError(NOT_FOUND)) from None
             snapshot_id = int(outcome.rows[0][0][0] or 0)
-            await tools.run(plan, lambda: tools.ask(CreateSnapshot(tools.spec(row), post.name)), snapshot_id)
+            await tools.run(plan, partial(self._take, row.id, post.name), snapshot_id)
         suffix = f"/snapshots/{post.name}"
         tools.lifecycle("storage-volume-snapshot-created", row, caller, suffix=suffix, type=row.type)
+
+    async def _take(self, volume_id: int, name: str) -> None:
+        row = queries.by_id(
+            self._tools.host.database(), volume_id
+        )  # it may have got another name before the plan began
+        if row is None:
+            raise NotFoundError(NOT_FOUND)
+        await self._tools.ask(CreateSnapshot(self._tools.spec(row), name))
 
     # --- changing and deleting ------------------------------------------------------------------------------
 
@@ -166,7 +184,7 @@ class VolumeSnapshotService:
             raise ConflictError(f'Snapshot "{new}" already in use')
         await tools.host.check_new_snapshot(tools.spec(row), new, ())
         with tools.plans.new("volume_snapshot.rename", found.id, {NAME: new}) as plan:
-            await tools.commit(plan.in_(transactions.still_here(row.id, tools.host.member_id())))
+            await tools.commit(plan.in_(transactions.still_here(row.id, tools.host.member_id()), volume_stays(row.id)))
             await tools.run(plan)
         tools.lifecycle("storage-volume-snapshot-renamed", row, caller, suffix=f"/snapshots/{new}", old_name=name)
 
@@ -190,7 +208,7 @@ class VolumeSnapshotService:
             await tools.plans.finish("volume_snapshot", found.id)
             return
         with tools.plans.new("volume_snapshot.delete", found.id) as plan:
-            await tools.commit(plan.in_(transactions.still_here(row.id, tools.host.member_id())))
+            await tools.commit(plan.in_(transactions.still_here(row.id, tools.host.member_id()), volume_stays(row.id)))
             await tools.run(plan)
 
 

@@ -47,6 +47,7 @@ with lazy.imports():
 WORK_S = 24 * 3600.0  #: the longest that copying a volume may take
 NOT_FOUND = "Storage pool volume not found"
 NOT_ON_MEMBER = "Storage volume not found"  #: a member was named, and that one has no such volume
+BUSY = "The storage volume is busy with something else"
 EXISTS = "Volume by that name already exists"
 
 
@@ -189,22 +190,33 @@ class VolumeTools:
         except config_keys.ConfigError as error:
             raise MemberError(str(error)) from None
 
-    def running_users(self, row: VolumeRow) -> list[str]:
-        """Return the names of instances of this member that run, or are starting, and have a volume as a disk."""
-        found = []
-        for use in queries.uses(self.host.database(), pool=row.pool).of(row):
-            if use.kind == "instance" and use.node_id == self.host.member_id():
-                record = self.host.record(use.id)
-                if use.id in self.host.starting or self.host.status(record) is not RunStatus.STOPPED:
-                    found.append(use.name)
-        return found
+    def is_in_use(self, row: VolumeRow) -> bool:
+        """Return whether an instance of this member that runs, or is starting, has a volume as a disk: by its rows, or in fact."""
+        uses = queries.uses(self.host.database(), pool=row.pool).of(row)
+        named = (use.id for use in uses if use.kind == "instance" and use.node_id == self.host.member_id())
+        return any(map(self._runs, named)) or self.host.given.is_held(row.id, self._runs)
+
+    def _runs(self, instance_id: int) -> bool:
+        try:
+            record = self.host.record(instance_id)
+        except NotFoundError:
+            return False  # it has left, or never came
+        return instance_id in self.host.starting or self.host.status(record) is not RunStatus.STOPPED
+
+    def check_unused(self, row: VolumeRow) -> None:
+        """Raise ApiError while somebody goes by the place of a volume."""
+        self.check_stays(row)
+        if row.id in self.host.replaced_volumes:  # before that has a plan, or without one
+            raise BadRequestError(f'Storage volume "{row.name}" is being restored or refreshed')
+        if self.is_in_use(row):
+            raise MemberError("Volume is still in use by running instances")
 
     # --- acting ---------------------------------------------------------------------------------------------
 
     @contextmanager
     def replacing(self, row: VolumeRow, how: str) -> Iterator[None]:
         """Give a volume other files in this block, while no instance has it: what that wrote would be lost. Raises MemberError."""
-        if self.running_users(row):
+        if self.is_in_use(row):
             raise MemberError(f"Cannot {how} custom volume used by running instances")
         for use in queries.uses(self.host.database(), pool=row.pool).of(row):
             plan = plan_queries.about(self.host.database(), "instance", use.id) if use.kind == "instance" else None
@@ -215,6 +227,16 @@ class VolumeTools:
             yield
         finally:
             self.host.replaced_volumes -= Counter([row.id])
+
+    @contextmanager
+    def leaving(self, row: VolumeRow) -> Iterator[None]:
+        """Take a volume from its place in this block, or begin the plan for that: no instance is given it meanwhile. Raises as `check_unused`."""
+        self.check_unused(row)
+        self.host.leaving_volumes.add(row.id)
+        try:
+            yield
+        finally:
+            self.host.leaving_volumes.discard(row.id)
 
     def spec(self, row: VolumeRow) -> VolumeSpec:
         """Return a volume for its driver. Raises NotFoundError when its pool isn't usable here."""
@@ -237,7 +259,7 @@ class VolumeTools:
     async def commit(self, transaction: Transaction) -> Outcome:
         """Raises ConflictError for a taken name, NotFoundError for a volume that is gone, BadRequestError while it
         is busy, MemberError; TransactionConflictError "changed" goes through."""
-        busy = BadRequestError("The storage volume is busy with something else")
+        busy = BadRequestError(BUSY)
         refusals = {
             "gone": NotFoundError(NOT_FOUND),
             "busy": busy,

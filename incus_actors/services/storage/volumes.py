@@ -7,6 +7,7 @@ the volume. Rows come first and carry a mark until the work is done, so that a c
 from __future__ import annotations
 
 import asyncio
+import contextlib
 import math
 from collections.abc import Awaitable, Callable
 from weakref import WeakValueDictionary
@@ -45,6 +46,7 @@ from incus_actors.services.storage.volume_tools import EXISTS, VolumeAddress, Vo
 from incus_actors.services.urls import url_of
 from incus_actors.state.queries import volumes as queries
 from incus_actors.state.queries.volumes import SnapshotRow, Uses, VolumeRow
+from incus_actors.state.transactions import plans as plan_transactions
 from incus_actors.state.transactions import volumes as transactions
 from incus_actors.state.transactions.volumes import NewVolume
 from incus_actors.tasks import let_others
@@ -268,7 +270,7 @@ class VolumeService:
             if row.content == "iso" and config != dict(row.config):
                 raise MemberError("Custom ISO volume config cannot be changed")
             check_combination(config)
-            if config.get(SHIFTED, "") != row.config.get(SHIFTED, "") and tools.running_users(row):
+            if config.get(SHIFTED, "") != row.config.get(SHIFTED, "") and tools.is_in_use(row):
                 raise MemberError("Cannot modify shifting with running instances using the volume")
             counted = volume_subject(row.name, row.pool, config.get("size", ""))
             project_guard.check_size(tools.host.database(), row.project, VOLUME, row.name, config)
@@ -310,7 +312,9 @@ class VolumeService:
         row = self.check_move(address, post, caller)
         await tools.host.check_new(replace(tools.spec(row), name=post.name))
         with tools.plans.new("volume.rename", row.id, {NAME: post.name}) as plan:
-            await tools.commit(plan.in_(transactions.still_here(row.id, tools.host.member_id())))
+            with tools.leaving(row):
+                here = transactions.still_here(row.id, tools.host.member_id())
+                await tools.commit(plan.in_(here, plan_transactions.volume_snapshots_alone(row.id)))
             await tools.run(plan)
         tools.lifecycle("storage-volume-renamed", row, caller, name=post.name, old_name=row.name)
 
@@ -323,10 +327,7 @@ class VolumeService:
         check_may_use(caller, tools.project_name(project))
         row = tools.find_here(address)
         self.check_free(post.pool or address.pool, project, post.name)
-        if row.id in tools.host.replaced_volumes:  # before that has a plan, or without one
-            raise BadRequestError(f'Storage volume "{row.name}" is being restored or refreshed')
-        if tools.running_users(row):
-            raise MemberError("Volume is still in use by running instances")
+        tools.check_unused(row)
         if tools.project_id(project) != row.project_id and queries.uses(tools.host.database(), pool=row.pool).of(row):
             raise BadRequestError(IN_USE, remedy="disks don't follow it to another project: detach it first")
         if tools.project_id(project) != row.project_id and queries.backups(tools.host.database(), row.id):
@@ -353,7 +354,8 @@ class VolumeService:
         else:
             tools.check_idle(row)
             with tools.plans.new("volume.delete", row.id) as plan:
-                await tools.commit(plan.in_(transactions.still_here(row.id, tools.host.member_id())))
+                with contextlib.nullcontext() if moved else tools.leaving(row):
+                    await tools.commit(plan.in_(transactions.still_here(row.id, tools.host.member_id())))
                 await tools.run(plan)
         tools.lifecycle("storage-volume-deleted", row, caller)
 

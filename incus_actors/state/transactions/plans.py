@@ -18,7 +18,7 @@ from incus_actors.state.queries.plans import ENDED, SUBJECTS, PlanRow
 TOPIC: Final = "plans"
 MADE: Final = -1  #: the object that the first statement of the same transaction inserts
 LOST: Final = "plan"  #: the conflict of a plan that has ended, or that somebody else has taken over
-BUSY: Final = "busy"  #: the conflict of work on an instance with that on its snapshots
+BUSY: Final = "busy"  #: the conflict of work on an instance, or a volume, with that on its snapshots
 TAKEN: Final = "UNIQUE constraint failed: plans."  #: begins the error of a second plan for one object
 
 KEPT: Final = 20  #: so many plans later nobody asks any more what came of one
@@ -61,6 +61,21 @@ def snapshots_alone(instance_id: int) -> Guard:
         " (SELECT id FROM instances_snapshots WHERE instance_id = ?)"
     )
     return Guard(sql, (instance_id,), ((0,),), BUSY)
+
+
+def volume_stays(volume_id: int) -> Guard:
+    """No plan takes the volume from its place: work on one of its snapshots, which goes by that, can begin. Conflict BUSY."""
+    sql = "SELECT COUNT(*) FROM plans WHERE volume_id = ? AND kind IN ('volume.rename', 'volume.delete')"
+    return Guard(sql, (volume_id,), ((0,),), BUSY)
+
+
+def volume_snapshots_alone(volume_id: int) -> Guard:
+    """No plan is about a snapshot of the volume: it can get another name. Conflict BUSY."""
+    sql = (
+        "SELECT COUNT(*) FROM plans WHERE volume_snapshot_id IN"
+        " (SELECT id FROM storage_volumes_snapshots WHERE storage_volume_id = ?)"
+    )
+    return Guard(sql, (volume_id,), ((0,),), BUSY)
 
 
 def begin(new: NewPlan, transaction: Transaction = NOTHING) -> Transaction:

@@ -20,7 +20,7 @@ from incus_actors.drivers.storage.generations import Captured
 from incus_actors.drivers.storage.specs import Usage
 from incus_actors.errors import BadRequestError, ConflictError, MemberError, NotFoundError
 from incus_actors.model.images import ImagesPost
-from incus_actors.model.instances import InstancePost, InstanceSnapshotsPost, InstanceStatePut
+from incus_actors.model.instances import InstancePost, InstancePut, InstanceSnapshotsPost, InstanceStatePut
 from incus_actors.model.volumes import SnapshotsPost, VolumePost, VolumePut, VolumeSource, VolumesPost
 from incus_actors.services.images.publish import PublishService
 from incus_actors.tasks import spawn
@@ -239,3 +239,67 @@ async def test_who_publishes_does_not_wait_for_an_instance_that_is_being_made(ma
         with pytest.raises(BadRequestError, match="busy"):
             await PublishService(machine.host, None, images).publish("default", post, ignore, ignore, None)
     await end()
+
+
+async def check_stays(machine, name):
+    life = machine.volumes.life
+    for doing in (lambda: life.rename(at(name), VolumePost(name="x")), lambda: life.delete(at(name))):
+        with pytest.raises(MemberError, match="in use by running instances"):
+            await doing()
+
+
+async def test_a_volume_stays_that_the_rows_of_an_instance_have_lost(machine, monkeypatch):
+    """By a profile, in the middle of a start: QEMU opened the link that the next volume of that name had as root.img."""
+    life = machine.instances.life
+    end = await held(monkeypatch, machine.driver, "start", life.change_state("default", "c1", START))
+    await machine.execute("DELETE FROM instances_devices WHERE name = 'v'")
+    await check_stays(machine, "v")
+    await end()
+    await check_stays(machine, "v")  # a reboot from inside mounts it again
+    await life.change_state("default", "c1", InstanceStatePut(action="stop", force=True))
+    await machine.volumes.life.delete(at("v"))
+
+
+async def test_and_one_that_is_plugged_in_before_they_have_it(machine, monkeypatch):
+    life = machine.instances.life
+    await life.change_state("default", "c1", START)
+    disk = {"type": "disk", "pool": "local", "source": "w", "path": "/v"}
+    changing = life.update(
+        "default",
+        "c1",
+        InstancePut(config=machine.config("c1"), devices={**root("1MiB"), "v": disk}, profiles=["default"]),
+    )
+    end = await held(monkeypatch, machine.driver, "update_devices", changing)
+    await check_stays(machine, "w")
+    await end()
+    await machine.volumes.life.delete(at("v"))
+
+
+@pytest.mark.parametrize("step", ["commit", "rename_volume"])
+async def test_nobody_is_given_a_volume_that_is_being_renamed(machine, monkeypatch, step):
+    owner = machine.volumes.tools if step == "commit" else machine.storage
+    end = await held(monkeypatch, owner, step, machine.volumes.life.rename(at("v"), VolumePost(name="x")))
+    with pytest.raises(BadRequestError, match="being moved"):
+        await machine.instances.life.change_state("default", "c1", START)
+    await end()
+
+
+async def test_a_volume_is_not_renamed_beside_work_on_its_snapshots(machine, monkeypatch):
+    """The row of a snapshot went, and its files stayed under the new name."""
+    life, snapshots, row = machine.volumes.life, machine.volumes.snapshots, machine.volumes.tools.find(at("v"))
+    end = await held(monkeypatch, machine.storage, "rename_volume", life.rename(at("v"), VolumePost(name="x")))
+    with pytest.raises(BadRequestError, match="busy"):
+        async with asyncio.timeout(5):
+            await snapshots.delete_row(row, machine.volumes.tools.snapshot(row, "s"))
+    await end()
+    end = await held(
+        monkeypatch, machine.storage, "create_snapshot", snapshots.create(at("x"), SnapshotsPost(name="t"))
+    )
+    with pytest.raises(BadRequestError, match="busy"):
+        async with asyncio.timeout(5):
+            await life.rename(at("x"), VolumePost(name="v"))
+    await end()
+    gone = machine.volumes.tools.spec(row)
+    with pytest.raises(DriverError, match="missing"):
+        await machine.storage.create_snapshot(gone, "s")
+    assert not machine.storage.snapshot_path(gone, "s").parent.exists()

@@ -76,6 +76,7 @@ async def test_the_files_that_came_stay_while_their_row_is_made(
         if (answer := answers.pop(0)) is not None:
             raise answer
 
+    monkeypatch.setattr(downloads, "_owner", lambda _wish: 1)
     monkeypatch.setattr(downloads, "_transfer", transfer)
     monkeypatch.setattr(downloads, "_register", register)
     origin = ImageOrigin(protocol="incus", server="https://images", alias="debian/13")
@@ -118,6 +119,7 @@ async def test_whatever_a_server_leads_to_ends_nobody_elses_downloads(
     async def register(*_: object) -> None:
         raise ValueError('Architecture isn\'t supported: "abacus"')
 
+    monkeypatch.setattr(downloads, "_owner", lambda _wish: 1)
     monkeypatch.setattr(downloads, "_transfer", transfer)
     monkeypatch.setattr(downloads, "_register", register)
     origin = ImageOrigin(protocol="incus", server="https://images", alias="debian/13")

@@ -7,6 +7,7 @@ archive had a root file system without looking.
 from __future__ import annotations
 
 import asyncio
+import contextlib
 import errno
 import os
 import signal
@@ -235,12 +236,14 @@ def _tables_of(squashfs: Path) -> int:
 
 
 def _written(pid: int) -> int:
-    """Return how many bytes a program has written until now; 0 when it has ended."""
-    try:
-        counters = dict(line.split(": ") for line in Path(f"/proc/{pid}/io").read_text().splitlines())
-    except OSError:
-        return 0
-    return int(counters["wchar"])
+    """Return how many bytes the threads of a program have written until now; 0 when it has ended. What /proc says of the program as a whole includes
+    its children once they have ended: all that tar's decompressor has written into their pipe."""
+    done = 0
+    with contextlib.suppress(OSError):
+        for thread in Path(f"/proc/{pid}/task").iterdir():
+            with contextlib.suppress(OSError):
+                done += int(dict(line.split(": ") for line in (thread / "io").read_text().splitlines())["wchar"])
+    return done
 
 
 def _position(pid: int, source: Path) -> int:

@@ -167,3 +167,13 @@ async def test_a_few_bytes_that_become_a_disk_full_are_given_up(
         with pytest.raises(DriverError, match="it unpacks to far more than its size"):
             await unpack(faked, target, None)
     assert processes_naming(str(target)) == []
+
+
+async def test_what_a_decompressor_has_written_into_its_pipe_takes_no_room() -> None:
+    """Just before its end tar seemed to have written everything twice."""
+    script = "system('head -c 5000000 /dev/zero >/dev/null'); syswrite STDOUT, 'x'; <STDIN>"
+    child = await asyncio.create_subprocess_exec("perl", "-e", script, stdin=subprocess.PIPE, stdout=subprocess.PIPE)
+    await child.stdout.read(1)
+    written = unpacking._written(child.pid)
+    await child.communicate(b"\n")
+    assert written <= 1

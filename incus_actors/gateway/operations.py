@@ -406,14 +406,15 @@ class Operations:
         """Return the cluster's live tokens as REST objects (the same on every member)."""
         return self.tokens.list_tokens() if self.tokens is not None else []
 
-    async def cancel(self, operation_id: str) -> None:
-        """Cancel a local operation or revoke a token. Raises NotFoundError, BadRequestError if it may not be."""
+    async def cancel(self, operation_id: str, *, by_administrator: bool = False) -> None:
+        """Cancel a local operation or revoke a token; an administrator also one that others can keep waiting for ever, as if its caller had lost
+        his rights. Raises NotFoundError, BadRequestError if it may not be."""
         operation = self.get(operation_id)
         if operation is None:
             if self.tokens is not None and await self.tokens.revoke_token(operation_id):
                 return
             raise NotFoundError("Operation not found")
-        if operation.final or not operation.may_cancel:
+        if operation.final or not (operation.may_cancel or (by_administrator and operation.open_to_others)):
             raise BadRequestError("This operation can't be cancelled")
         await operation.cancel()
 

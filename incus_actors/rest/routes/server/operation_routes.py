@@ -108,7 +108,7 @@ async def delete_operation(request: web.Request) -> web.StreamResponse:
         raise NotFoundError("Operation not found")
     if here.operations.get(operation_id) is None and caller(request).projects is not None:
         raise ForbiddenError
-    await here.operations.cancel(operation_id)
+    await here.operations.cancel(operation_id, by_administrator=caller(request).unlimited)
     return sync()
 
 

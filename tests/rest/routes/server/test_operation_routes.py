@@ -181,6 +181,13 @@ async def test_cancel_only_what_may_be_cancelled(member: TestMember) -> None:
     assert (final["status"], final["status_code"], final["err"]) == ("Cancelled", 401, "Operation cancelled")
 
 
+async def test_an_administrator_cancels_what_others_keep_waiting(member: TestMember) -> None:
+    _, held = await ask(member, "POST", "/1.0/work?seconds=30")
+    member.gateway.operations.get(held["id"]).open_to_others = True
+    assert await ask(member, "DELETE", f"/1.0/operations/{held['id']}") == (200, {})
+    assert (await ask(member, "GET", f"/1.0/operations/{held['id']}/wait"))[1]["status"] == "Cancelled"
+
+
 async def test_unknown_operations_are_404(member: TestMember) -> None:
     for operation_id in ("6f10dd4e-fcf7-4291-b920-4bfcf3fc4464", "nonsense", new_operation_id(9)):
         for path in ("", "/wait?timeout=1", "/websocket?secret=x"):

@@ -21,7 +21,7 @@ from incus_actors.domain.project_rules import disk_root
 from incus_actors.drivers.base import DriverError
 from incus_actors.drivers.storage.sizes import disk_usage
 from incus_actors.drivers.storage.specs import PoolSpec, VolumeSpec
-from incus_actors.errors import ApiError, BadRequestError, MemberError, NotFoundError
+from incus_actors.errors import ApiError, BadRequestError, ConflictError, MemberError, NotFoundError
 from incus_actors.model.phases import Phase
 from incus_actors.state.queries import instances as instance_queries
 from incus_actors.state.queries import plans as plan_queries
@@ -228,6 +228,31 @@ def spec_of(host: Host, row: VolumeRow) -> VolumeSpec:
         row.config,
         row.content,  # type: ignore[arg-type]
     )
+
+
+def check_same(host: Host, row: VolumeRow, snapshot: str) -> None:
+    """Raise ApiError unless the place of a volume is still its own, and what is to be read there is whole: others say how long ago it was found."""
+    now = queries.by_id(host.database(), row.id)
+    if now is None or now.phase or (now.project_id, now.name, now.node_id) != (row.project_id, row.name, row.node_id):
+        raise ConflictError(f'Volume "{row.name}" has been renamed, moved or deleted meanwhile')
+    if not snapshot:
+        _check_whole(host, row)
+
+
+def _check_whole(host: Host, row: VolumeRow) -> None:
+    database = host.database()
+    record = None if row.type == "custom" else instance_queries.find(database, row.project, row.name)
+    if plan_queries.refreshes(database, *(("volume", row.id) if record is None else ("instance", record.id))):
+        raise BadRequestError(f'Volume "{row.name}" is being refreshed')
+
+
+@contextlib.contextmanager
+def reading(host: Host, row: VolumeRow, snapshot: str) -> Iterator[None]:
+    """Read a volume, or a snapshot, by its place in this block. Raises as `check_same`; also afterwards, if a refresh has begun under the reader."""
+    check_same(host, row, snapshot)
+    yield
+    if not snapshot and not host.storage[row.driver].caches_images:  # else it was read as it was at one moment
+        _check_whole(host, row)
 
 
 def still(

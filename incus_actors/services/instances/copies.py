@@ -11,7 +11,7 @@ from collections.abc import Sequence
 from msgspec import Struct
 
 from incus_actors.actors.host import STORAGE_PATH, Host
-from incus_actors.actors.instances.disks import spec_of
+from incus_actors.actors.instances.disks import check_same, spec_of
 from incus_actors.actors.instances.snapshot_plans import check_whole
 from incus_actors.actors.runtime.system import ActorSystem
 from incus_actors.actors.storage.messages import ActivateVolume, CopyVolume, ReceiveVolume
@@ -89,6 +89,7 @@ class InstanceCopyService:
         # Where a clone is a copy of each file, none may go meanwhile: a stream bears that.
         clones = driver.caches_images or wanted or self._host.status(source.record) is RunStatus.STOPPED
         if here and source.volume.pool == volume.pool.name and clones:
+            check_same(self._host, source.volume, wanted)
             copying = CopyVolume(spec_of(self._host, source.volume), volume, names, wanted)
             await storage.ask(copying, deadline_s=WORK_S)
             return

@@ -13,6 +13,7 @@ from collections.abc import AsyncIterator, Sequence
 from msgspec import Struct
 from msgspec.structs import replace
 
+from incus_actors.actors.instances.disks import check_same
 from incus_actors.actors.storage.messages import CopyVolume, ReceiveVolume
 from incus_actors.actors.storage.plans import renaming
 from incus_actors.drivers.storage import backup_files
@@ -175,6 +176,7 @@ class VolumeCopyService:
         names = tuple(snapshot.name for snapshot in copy.snapshots)
         wanted = "" if copy.snapshot is None else copy.snapshot.name
         if here and source.pool_id == row.pool_id and driver.caches_images:
+            check_same(tools.host, source, wanted)  # what begins from now on waits for the copy
             await tools.ask(CopyVolume(tools.spec(source), tools.spec(row), names, wanted))
             return
         request = StreamRequest(

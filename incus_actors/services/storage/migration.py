@@ -21,7 +21,7 @@ from msgspec import Struct
 from msgspec.structs import replace
 
 from incus_actors.actors.host import STORAGE_PATH, Host
-from incus_actors.actors.instances.disks import held, spec_of
+from incus_actors.actors.instances.disks import check_same, held, reading, spec_of
 from incus_actors.actors.runtime.system import ActorSystem
 from incus_actors.actors.storage.messages import Bring, CreateVolume, ReceiveVolume, RefreshVolume
 from incus_actors.drivers import rsync
@@ -122,6 +122,7 @@ class VolumeMigrator:
             raise BadRequestError("The target asks for snapshots that were not offered")
         form = wanted.ours[0] if wanted.ours else ""
         if form not in ("", WHOLE):
+            check_same(self._host, parcel.row, parcel.snapshot)
             request = StreamRequest(parcel.row.id, (form,), volume_only=not offered, snapshot=parcel.snapshot)
             async with aclosing(self._sender.open(request)) as chunks:
                 async for chunk in chunks:
@@ -132,8 +133,9 @@ class VolumeMigrator:
         if not form and volume.kind == "virtual-machine":
             raise NotImplementedHereError("Virtual machines can't be copied to a real Incus yet", remedy="export it")
         for name in (*names, parcel.snapshot):
-            async with held(self._host, volume, name), driver.readable(volume, name) as path:
-                await rsync.send(path, files, whole=form == WHOLE)
+            with reading(self._host, parcel.row, name):
+                async with held(self._host, volume, name), driver.readable(volume, name) as path:
+                    await rsync.send(path, files, whole=form == WHOLE)
 
     # --- taking in ------------------------------------------------------------------------------------------
 

@@ -11,7 +11,7 @@ from pathlib import Path
 from typing import Any, Protocol, TypeVar
 
 from incus_actors.actors.host import Host
-from incus_actors.actors.instances.disks import spec_of
+from incus_actors.actors.instances.disks import reading, spec_of
 from incus_actors.actors.storage.messages import Bring
 from incus_actors.actors.storage.plans import SNAPSHOTS, Refresh
 from incus_actors.drivers import rsync
@@ -62,8 +62,9 @@ class VolumeFiles:
                 async with self._fetch.wire(row.node_id or 0, row.id, name) as wire:
                     await receive(path, CountingWire(wire, counted), whole=True)
                 return
-            async with host.storage[row.driver].readable(spec_of(host, row), name) as source:
-                await rsync.renew(source, path)
+            with reading(host, row, name):
+                async with host.storage[row.driver].readable(spec_of(host, row), name) as source:
+                    await rsync.renew(source, path)
 
         return bring
 
@@ -73,8 +74,9 @@ class VolumeFiles:
         row = queries.by_id(host.database(), volume_id)
         if row is None or row.node_id != host.member_id():
             raise NotFoundError(NOT_FOUND)
-        async with host.storage[row.driver].readable(spec_of(host, row), snapshot) as source:
-            await rsync.send(source, wire, whole=True)
+        with reading(host, row, snapshot):
+            async with host.storage[row.driver].readable(spec_of(host, row), snapshot) as source:
+                await rsync.send(source, wire, whole=True)
 
 
 async def receive(path: Path, wire: Wire, *, whole: bool) -> None:

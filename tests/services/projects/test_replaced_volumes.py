@@ -18,11 +18,14 @@ from incus_actors.drivers import rsync
 from incus_actors.drivers.base import DriverError
 from incus_actors.drivers.storage.generations import Captured
 from incus_actors.drivers.storage.specs import Usage
-from incus_actors.errors import BadRequestError, ConflictError, MemberError, NotFoundError
+from incus_actors.errors import ApiError, BadRequestError, ConflictError, MemberError, NotFoundError
 from incus_actors.model.images import ImagesPost
 from incus_actors.model.instances import InstancePost, InstancePut, InstanceSnapshotsPost, InstanceStatePut
+from incus_actors.model.migration import Header
 from incus_actors.model.volumes import SnapshotsPost, VolumePost, VolumePut, VolumeSource, VolumesPost
 from incus_actors.services.images.publish import PublishService
+from incus_actors.services.storage.migration import Parcel, VolumeMigrator
+from incus_actors.services.storage.streams import StreamRequest
 from incus_actors.tasks import spawn
 
 from .test_disk_limits import NOTHING, at, root
@@ -303,3 +306,23 @@ async def test_a_volume_is_not_renamed_beside_work_on_its_snapshots(machine, mon
     with pytest.raises(DriverError, match="missing"):
         await machine.storage.create_snapshot(gone, "s")
     assert not machine.storage.snapshot_path(gone, "s").parent.exists()
+
+
+@pytest.mark.parametrize("meanwhile", ["renamed", "refreshed"])
+async def test_who_was_kept_waiting_reads_neither_another_volume_nor_a_half(machine, monkeypatch, tmp_path, meanwhile):
+    cases = machine.volumes
+    row, refreshes = cases.tools.find(at("w")), cases.copies._refreshes
+    stream = cases.copies._sender.open(StreamRequest(row.id, ("tar",)))
+    if meanwhile == "renamed":
+        await cases.life.rename(at("w"), VolumePost(name="x"))
+        await cases.life.create("local", "default", VolumesPost(name="w", config={"size": "1MiB"}))
+    else:
+        end = await held(monkeypatch, machine.storage, "clone_tree", refreshes.refresh(row, None, nothing))
+    with pytest.raises(ApiError, match=meanwhile):
+        [chunk async for chunk in stream]
+    with pytest.raises(ApiError, match=meanwhile):
+        await refreshes.files.of(row, "", ignore)("", tmp_path / "copy")
+    with pytest.raises(ApiError, match=meanwhile):
+        await VolumeMigrator(machine.host, None, None)._files(Parcel(row, Header(), None), Header(), None)
+    if meanwhile == "refreshed":
+        await end()

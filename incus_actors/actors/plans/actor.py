@@ -68,7 +68,8 @@ _Key = tuple[int, str, int]
 
 
 def _key(plan: PlanRow) -> _Key:
-    """Its id alone won't do: the row goes with its object, and anybody's next plan gets the id, while a tenant keeps the old one's step waiting."""
+    """Its id alone won't do: the row goes with its object, and anybody's next plan gets the id, while a tenant keeps the old one's step waiting,
+    or that pauses."""
     return plan.id, plan.subject, plan.subject_id
 
 
@@ -83,7 +84,7 @@ class PlansActor(Actor):
         self._term = term
         self._busy: dict[_Key, asyncio.Event] = {}  #: plans that we are at; set when we have stopped
         self._running: dict[str, _Run] = {}  #: those that somebody waits for, by claim
-        self._resting: dict[int, Callable[[], None]] = {}  #: plan → how to cancel its alarm
+        self._resting: dict[_Key, Callable[[], None]] = {}  #: plan → how to cancel its alarm
         self._strange: set[tuple[int, str, str]] = set()  #: plans of kinds that this release doesn't know
         self._certain = False
         self._looking = False
@@ -137,7 +138,7 @@ class PlansActor(Actor):
         if not self._certain:
             return
         for row in queries.plans(self._host.database()):
-            known = row.id in self._resting or (row.id, row.kind, row.step) in self._strange
+            known = _key(row) in self._resting or (row.id, row.kind, row.step) in self._strange
             if self._is_ours(row) and not known:
                 self.context.run(self._adopt(row, self._hold(row)), name=f"plan {row.id}: {row.kind}")
 
@@ -204,19 +205,20 @@ class PlansActor(Actor):
     def _rest(self, run: _Run) -> None:
         """Try again later, at growing intervals; what the database says then counts."""
         plan = run.written
-        if plan.id and plan.id not in self._resting:
+        if plan.id and _key(plan) not in self._resting:
             pause_s = min(AGAIN_S * 2.0 ** max(plan.tries - 1, 0), AGAIN_MAX_S)
-            self._resting[plan.id] = self.context.tell_after(pause_s, Look(again=plan.id))
+            self._resting[_key(plan)] = self.context.tell_after(pause_s, Look(again=_key(plan)))
 
     async def _finish(self, plan_id: int) -> None:
-        cancel = self._resting.pop(plan_id, None)
-        if cancel is not None:
-            cancel()
         meant = queries.by_id(self._host.database(), plan_id)
-        if meant is not None and _key(meant) in self._busy:
+        if meant is None:
+            return
+        if (cancel := self._resting.pop(_key(meant), None)) is not None:
+            cancel()
+        if _key(meant) in self._busy:
             await self._busy[_key(meant)].wait()
         row = queries.by_id(self._host.database(), plan_id)
-        if meant is None or row is None or _key(row) != _key(meant):
+        if row is None or _key(row) != _key(meant):
             return
         if not self._is_ours(row):
             raise ConflictError(f'The object is busy with another operation ("{row.kind}")')

@@ -34,6 +34,6 @@ class Cancel(Struct, frozen=True):
 
 
 class Look(Struct, frozen=True):
-    """Rows may have changed; `again`: the pause of this plan is over."""
+    """Rows may have changed; `again`: the pause of this plan (its id, subject and that one's id) is over."""
 
-    again: int = 0
+    again: tuple[int, str, int] = (0, "", 0)

@@ -359,3 +359,21 @@ async def test_a_step_that_outlasts_its_row_holds_up_no_plan_that_gets_the_id(mo
         await mortal.propose(Transaction((Statement(handed, (held.id,)),), topics=("plans",)))
         await until(lambda: not mortal.rows())
         waiting.cancel()
+
+
+async def test_nor_does_one_that_pauses(mortal, monkeypatch):
+    """For five minutes, after a deletion that its tenant had made fail again and again."""
+    monkeypatch.setattr("incus_actors.actors.plans.actor.AGAIN_S", 300.0)
+
+    async def fails(_work: object) -> None:
+        raise MemberError("It is being read")
+
+    handed = "INSERT INTO plans (id, kind, instance_id, node_id, step) VALUES (7, ?, ?, 1, 'files')"
+    async with mortal.life(Kind("instance.stuck", (Step("files", fails, final=True),)), deletion(mortal)):
+        for name in ("c1", "c2"):
+            await mortal.propose(insertion(name))
+        await mortal.propose(Transaction((Statement(handed, ("instance.stuck", 1)),), topics=("plans",)))
+        await until(lambda: mortal.rows()[0].tries)
+        await mortal.propose(Transaction((Statement("DELETE FROM instances WHERE name = 'c1'"),)))
+        await mortal.propose(Transaction((Statement(handed, ("instance.delete", 2)),), topics=("plans",)))
+        await until(lambda: not mortal.rows())

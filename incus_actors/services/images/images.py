@@ -47,7 +47,7 @@ from incus_actors.model.transaction import joined
 from incus_actors.services.images.aliases import ImageAliasService
 from incus_actors.services.images.replicas import replicas
 from incus_actors.services.images.requests import ImageRequests
-from incus_actors.services.images.rows import DUPLICATE, check_project, commit, find_record
+from incus_actors.services.images.rows import DUPLICATE, check_project, commit, find_record, while_counted
 from incus_actors.services.images.secrets import ImageSecrets
 from incus_actors.services.instances.instances import Members
 from incus_actors.services.progress import Report, Unwatched, progress_text
@@ -180,8 +180,12 @@ class ImageService:
             raise NotFoundError(f'Image "{fingerprint}" not found')
         if caller.trusted:  # strangers, who may do so without end, are nobody's concern
             self._tell("image-retrieved", project, fingerprint, caller)
-        with self.hold(fingerprint):
+        async with self.lend(project, fingerprint):
             yield files
+
+    def lend(self, project: str, fingerprint: str) -> contextlib.AbstractAsyncContextManager[None]:
+        """Keep the files for a reader outside of the cluster: see `while_counted`."""
+        return while_counted(self._host, project, fingerprint)
 
     def hold(self, fingerprint: str) -> contextlib.AbstractContextManager[None]:
         """Keep the files from being removed while they are read."""

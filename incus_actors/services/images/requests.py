@@ -131,7 +131,7 @@ class ImageRequests:
 
         async def push(report: Report) -> None:
             files = await images.local_files(whole, report)
-            with images.hold(whole):
+            async with images.lend(project, whole):
                 await images.remotes.push(project, files, post, report, confined=caller.limited)
 
         return Job("Exporting image", push, open_to_others=True)

@@ -2,6 +2,10 @@
 
 from __future__ import annotations
 
+import asyncio
+import contextlib
+from collections.abc import AsyncIterator
+
 from incus_actors.actors.host import Host
 from incus_actors.consensus.commit import DuplicateError
 from incus_actors.errors import ConflictError, NotFoundError
@@ -9,8 +13,9 @@ from incus_actors.model.transaction import Transaction
 from incus_actors.state.database import Database
 from incus_actors.state.queries import images as queries
 from incus_actors.state.queries.images import ImageRecord
-from incus_actors.state.queries.projects import owner_id
+from incus_actors.state.queries.projects import owner_id, owner_of
 from incus_actors.state.reader import Reader
+from incus_actors.state.transactions.images import TOPICS
 
 DUPLICATE = "Image with same fingerprint already exists"
 
@@ -28,6 +33,32 @@ def find_record(database: Database, project: str, fingerprint: str, text: str = 
     if found is None:
         raise NotFoundError(text)
     return found
+
+
+@contextlib.asynccontextmanager
+async def while_counted(host: Host, project: str, fingerprint: str) -> AsyncIterator[None]:
+    """Keep the files of an image in this block, for a reader who takes as long as he likes. Where its project limits its disks, the block ends with
+    NotFoundError when the image is deleted: they would stay, and no longer count."""
+
+    def look(_index: int = 0, topics: frozenset[str] = frozenset(TOPICS)) -> None:
+        if topics.isdisjoint(TOPICS) or scope.expired():
+            return
+        owner = owner_of(host.database(), project, "images")
+        if (owner is None or owner.config.get("limits.disk")) and not queries.find(
+            host.database(), project, fingerprint
+        ):
+            scope.reschedule(asyncio.get_running_loop().time())
+
+    try:
+        async with asyncio.timeout(None) as scope:
+            with host.pins.hold(fingerprint), contextlib.ExitStack() as afterwards:
+                afterwards.callback(host.consensus().subscribe_applied(look))
+                look()
+                yield
+    except TimeoutError:
+        if not scope.expired():
+            raise
+        raise NotFoundError("The image was deleted while it was read") from None
 
 
 def missing(project: str, name: str) -> NotFoundError:

@@ -180,3 +180,18 @@ async def test_templates_that_come_together_are_counted_and_what_cant_be_written
     assert await service.templates(instance) == ["t0", "t1"]
     with pytest.raises(ApiError, match="File name too long"):
         await service.delete_template(instance, "\u00e9" * 200)
+
+
+async def test_who_reads_an_image_does_not_keep_it_beyond_its_deletion(machine):
+    """Downloads that were left unread kept any number of them, which counted no more."""
+    fingerprint, service = await machine.add_image(), machine.image_service
+
+    async def read_never() -> None:
+        async with service.exporting("default", fingerprint, Caller("tls", "a", "@")):
+            await asyncio.sleep(10)
+
+    reading = spawn(read_never(), name="download")
+    await until(lambda: machine.host.pins.held(fingerprint))
+    await service.delete("default", fingerprint)
+    with pytest.raises(ApiError, match="deleted while it was read"):
+        await reading

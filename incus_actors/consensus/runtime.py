@@ -251,7 +251,7 @@ class ConsensusRuntime(Consensus):
             loop.call_soon(self._send_reads)
         self._read_round.append(future)
         self._read_deadline_ms = max(self._read_deadline_ms, self._clock.monotonic_ms() + int(timeout_s * 1000))
-        # Half the cost of asyncio.timeout, and an answer that was there in time wins however late this loop is
+        # Cheaper than asyncio.timeout, and an answer that was there in time wins however late this loop is
         timer = loop.call_later(min(timeout_s, _FULL_READ_S) if self.status().disk_full else timeout_s, _expire, future)
         try:
             answer = await future

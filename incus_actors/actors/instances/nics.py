@@ -311,7 +311,12 @@ def announce(host: Host, instance_id: int) -> None:
     """Tell the switches, beside all other work, that an instance is behind this member now, if it runs. Raises ApiError."""
     record = host.record(instance_id)
     if _nics(record) and host.status(record) is RunStatus.RUNNING:
-        found = [nic for nic in nics_of(host.spec(record)).values() if nic["nictype"] in ("bridged", "macvlan")]
+        try:
+            spec = host.spec(record)
+        except BadRequestError as error:  # a profile may name a missing volume by now: that must hold up no move
+            _log.warning("instance %s is not announced: %s", record.name, error)
+            return
+        found = [nic for nic in nics_of(spec).values() if nic["nictype"] in ("bridged", "macvlan")]
         stations = [(nic_parent(nic), nic["hwaddr"]) for nic in found if "hwaddr" in nic]
         spawn(announcements.announce(stations), name=f"announce {record.name}")
 

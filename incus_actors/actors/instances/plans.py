@@ -151,8 +151,8 @@ class InstancePlans:
         record = self._host.record(work.subject_id)
         try:
             await self._host.driver.prepare(self._host.spec(record))
-        except DriverError as error:
-            # The old files are gone: who waited for better ones could never remove the instance
+        except (DriverError, BadRequestError, NotFoundError) as error:
+            # The old files are gone: who waited for better ones, or for a volume that a profile names, could never remove the instance
             _log.warning("instance %s can't be started with its new root file system: %s", record.name, error)
         return transactions.set_keys(record.id, record.node_id, {k: v or None for k, v in work.details.items()})
 

@@ -9,10 +9,11 @@ from unittest import mock
 import pytest
 from instance_kit import ignore, served, until
 
+from incus_actors.actors.instances import nics
 from incus_actors.actors.instances.arrivals import ArrivalsActor
 from incus_actors.drivers.base import DriverError, RunStatus
 from incus_actors.drivers.storage import backup_files
-from incus_actors.errors import ApiError, OutcomeUnknownError, UnavailableError
+from incus_actors.errors import ApiError, BadRequestError, OutcomeUnknownError, UnavailableError
 from incus_actors.model.instances import InstancePost
 from incus_actors.model.volumes import BackupsPost
 from incus_actors.state.queries import leases
@@ -282,3 +283,21 @@ async def test_a_server_that_is_cut_off_writes_no_more_into_what_others_take_ove
             assert await asyncio.wait_for(session.reader.read(), 5) == b""
             with pytest.raises(UnavailableError):
                 await first.instances.metadata.put_template(("default", "c1"), "late", b"")
+
+
+async def test_a_profile_that_breaks_behind_its_start_holds_up_no_move(pair, monkeypatch):
+    first, second = pair
+    await first.create("c1", start=True)
+    spec = second.host.spec
+
+    def breaks(record):
+        if "c1" in second.driver.running:
+            raise BadRequestError("Failed loading custom volume")
+        return spec(record)
+
+    monkeypatch.setattr(second.host, "spec", breaks)
+    monkeypatch.setattr(nics, "_nics", lambda _record: {"eth0": {}} if "c1" in second.driver.running else {})
+    moves = first.instances.moves
+    await moves.move(moves.to_member(1, 2), ignore)
+    await settled(first, second)
+    assert second.driver.running == {"c1": RunStatus.RUNNING}

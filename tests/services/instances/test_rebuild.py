@@ -143,6 +143,17 @@ async def test_nothing_that_a_tenant_rebuilds_is_there_for_ever(machine, monkeyp
     assert not machine.exists("c1")
 
 
+async def test_a_volume_that_is_missing_holds_up_no_rebuild(machine):
+    """A profile can name one at any moment."""
+    await machine.execute("INSERT INTO profiles_devices (id, profile_id, name, type) VALUES (77, 1, 'e', 2)")
+    for key, value in (("pool", "local"), ("source", "nope"), ("path", "/mnt")):
+        insert = "INSERT INTO profiles_devices_config (profile_device_id, key, value) VALUES (77, ?, ?)"
+        await machine.execute(insert, key, value)
+    await rebuild(machine)
+    assert content(machine) == (b"another", 1)
+    assert plan_queries.plans(machine.database) == []
+
+
 async def test_a_crash_behind_the_new_name_keeps_the_new_files(machine, monkeypatch):
     async def broken(*_arguments):
         raise MemberError("interrupted")

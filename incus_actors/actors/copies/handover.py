@@ -132,6 +132,8 @@ class Handover:
 
         async def close() -> None:
             await stop()
+            if kept.is_unsettled(self._host.database()):  # from now on its plan keeps them as they are
+                raise MemberError("One of its volumes has just been renamed", remedy="try again")
             at, wish = moment(), Subject(kept.volume, chain.last, name, always=True, attached=kept.attached)
             found = await generations.capture(kept.pool, [wish])
             if name not in found.made:

@@ -21,7 +21,7 @@ from incus_actors.drivers.base import DriverError
 from incus_actors.drivers.storage.generations import Generations, Still, Work
 from incus_actors.drivers.storage.specs import PoolSpec, VolumeSpec
 from incus_actors.drivers.storage.volume_frames import Head, pack
-from incus_actors.state.queries import plans
+from incus_actors.state.queries import plans, volumes
 from incus_actors.state.queries.instance_snapshots import InstanceSnapshotRow
 from incus_actors.state.queries.instances import InstanceRecord
 from incus_actors.state.reader import Reader
@@ -57,12 +57,15 @@ class Kept(Struct, eq=False):
     #: A stream broke at its difference, and took those of others along: it goes alone until one has come
     spoils: bool = False
     stream_bytes_max: int = 0  #: of one generation of the volume; 0: any number
-    volume_ids: Sequence[int] = ()  #: of those that are attached
-    rests: bool = False  #: `is_refreshed`, when the rows were last looked at
+    volume_names: Mapping[int, str] = {}  #: of those that are attached, by id
+    rests: bool = False  #: `is_unsettled`, when the rows were last looked at
 
-    def is_refreshed(self, db: Reader) -> bool:
-        """Return whether one of its volumes is neither the old nor the new one: nobody could go on with a generation of that."""
-        subjects = [("instance", self.record.id), *(("volume", one) for one in self.volume_ids)]
+    def is_unsettled(self, db: Reader) -> bool:
+        """Return whether one of its volumes is a half of a refresh, or its name may be another one's by now: nobody could go on with a generation of that."""
+        rows = volumes.by_ids(db, list(self.volume_names)) if self.volume_names else []
+        if {row.id: row.name for row in rows if not row.phase} != self.volume_names:
+            return True
+        subjects = [("instance", self.record.id), *(("volume", one) for one in self.volume_names)]
         return any(plans.refreshes(db, *subject) for subject in subjects)
 
     @property

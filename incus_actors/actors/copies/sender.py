@@ -191,8 +191,8 @@ class CopySender:
                 one.chain.snapshots = {**own, **others_of[instance_id]}
                 one.chain.accompany(others)
                 one.attached, one.taken = others, its.taken & followers[instance_id].keys()
-                one.volume_ids = its.ids
-                one.rests = one.is_refreshed(host.database())
+                one.volume_names = {row.id: row.name for row in its.volumes}
+                one.rests = one.is_unsettled(host.database())
                 one.chain.assign({who: row for who, row in followers[instance_id].items() if who not in its.taken})
                 kept[instance_id] = one
         gone = [one.chain for one in self._kept.values() if one not in kept.values()]
@@ -270,8 +270,8 @@ class CopySender:
             names[name].chain.left(await generations.there(pool))
         for name, kept in names.items():
             kept.problem = found.failed.get(name, "")
-            if name in found.made and kept.is_refreshed(self._host.database()):  # that has only just begun
-                kept.problem, kept.chain.anew = "It is being refreshed", True
+            if name in found.made and kept.is_unsettled(self._host.database()):  # that has only just begun
+                kept.problem, kept.chain.anew = "It is being refreshed, or a volume renamed", True
                 await generations.drop(pool, [name])
                 continue
             if not kept.problem:  # else it is due at once, however seldom its copies follow

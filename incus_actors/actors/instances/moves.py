@@ -317,11 +317,13 @@ class MovePlans:
 
 
 def check_attached(host: Host, record: InstanceRecord) -> None:
-    """Raise BadRequestError while a volume that would go along gets other files: its way back would stay here. From now on none does
-    (`VolumeTools.replacing`)."""
+    """Raise BadRequestError while a volume that would go along gets other files, whose way back would stay here, or another place. From now on none does
+    (`VolumeTools.replacing`, `leaving`)."""
     for row in AttachedVolumes(host.database()).of(record).volumes:
         if row.id in host.replaced_volumes or plans.refreshes(host.database(), "volume", row.id):
             raise BadRequestError(f'Its volume "{row.name}" is being restored or refreshed')
+        if row.id in host.leaving_volumes or row.phase:
+            raise BadRequestError(f'Its volume "{row.name}" is being changed')
 
 
 def change_of(host: Host, record: InstanceRecord, devices: dict[str, dict[str, str]]) -> InstanceChange:

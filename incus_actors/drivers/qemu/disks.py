@@ -1,6 +1,6 @@
 """The disks of a virtual machine, as libvirt is told of them.
 
-Owns their order, their names inside, and how fast they may be; pure. Called by drivers/qemu/domain.py and, for machines that run, by
+Owns their order, their names inside, and how fast they may be. Called by drivers/qemu/domain.py and, for machines that run, by
 drivers/qemu/hotplug.py.
 """
 
@@ -8,16 +8,18 @@ from __future__ import annotations
 
 import hashlib
 import json
+import os
 import re
 from collections.abc import Collection, Iterator, Mapping
 from pathlib import Path
 from typing import TYPE_CHECKING, Final
 
 from incus_actors.domain.disk_devices import DRIVES
-from incus_actors.drivers.base import InstanceSpec
+from incus_actors.drivers.base import DriverError, InstanceSpec
 from incus_actors.drivers.limits import parse_size_bytes
 from incus_actors.drivers.qemu.tree import tag
 from incus_actors.drivers.storage.base import DISK_FILE
+from incus_actors.drivers.storage.raw_stream import open_disk
 from incus_actors.errors import BadRequestError
 from incus_actors.model.config_values import is_true
 
@@ -61,6 +63,16 @@ def disks(spec: InstanceSpec, agent_drive: Path) -> Iterator[Element]:
     yield _drive(agent_drive, letters["sd"], "incus_agent")
     if needs_cloud_drive(spec):
         yield _drive(cloud_drive(spec), letters["sd"] + 1, "incus_cloud-init")
+
+
+def check_plain(spec: InstanceSpec) -> None:
+    """Raise DriverError if a volume of a machine has a link, a node or a pipe as its disk: QEMU would open that as root. Nothing should leave one there."""
+    for name, device in spec.devices.items():
+        if _is_root(device) or "content" in device:
+            try:
+                os.close(open_disk(spec.volume_dir / DISK_FILE if _is_root(device) else device["source"]))
+            except OSError as error:
+                raise DriverError(f'Failed to start device "{name}": {error.strerror}') from error
 
 
 def kept_open(node: str, file: Path, cache: str = "") -> list[str]:

@@ -40,6 +40,7 @@ from incus_actors.drivers.instance_directories import make_directories, remove_d
 from incus_actors.drivers.networks.network_helper import NetworkHelper
 from incus_actors.drivers.qemu import vsock
 from incus_actors.drivers.qemu.console import Consoles
+from incus_actors.drivers.qemu.disks import check_plain
 from incus_actors.drivers.qemu.display import Display, connect, picture
 from incus_actors.drivers.qemu.holding import FROZEN, saved_memory
 from incus_actors.drivers.qemu.host import MachineHost
@@ -142,6 +143,7 @@ class QemuDriver(Migrating, ExitWatches[RunningMachine]):
         self, spec: InstanceSpec, around: Surroundings, create: Callable[[str], Awaitable[object]]
     ) -> RunningMachine:
         xml = definition(spec, around)
+        await on_pool(check_plain, spec)
         if around.layout is None:
             await on_pool(variables.renew, spec, around.firmware)
         _, skipped = await drive.build(spec)

@@ -16,6 +16,7 @@ from incus_actors.actors.copies.sender import CopySender
 from incus_actors.domain.generations import Chain
 from incus_actors.drivers import rsync
 from incus_actors.drivers.base import DriverError
+from incus_actors.drivers.qemu.disks import check_plain
 from incus_actors.drivers.storage.generations import Captured
 from incus_actors.drivers.storage.specs import Usage
 from incus_actors.errors import ApiError, BadRequestError, ConflictError, MemberError, NotFoundError
@@ -231,7 +232,25 @@ async def test_no_instance_moves_beside_the_refresh_of_its_volume(machine, monke
     end = await held(monkeypatch, machine.storage, "take_in", moves.move(move, ignore))
     with pytest.raises(MemberError, match="being moved"):
         await refreshes.refresh(row, None, nothing)
+    with pytest.raises(MemberError, match="being moved"):  # the next one of its name would go along in its place
+        await machine.volumes.life.rename(at("v"), VolumePost(name="x"))
     await end()
+
+
+async def test_no_copy_is_kept_of_the_next_volume_of_a_name(machine):
+    """Its rows are looked at only now and then."""
+    record, row = machine.instances.life.record("default", "c1"), machine.volumes.tools.find(at("v"))
+    kept = Kept(record, machine.host.volume_of(record), Chain("1-a", 0, "x", set()), volume_names={row.id: "v"})
+    assert not kept.is_unsettled(machine.database)
+    await machine.volumes.life.rename(at("v"), VolumePost(name="x"))
+    assert kept.is_unsettled(machine.database)
+
+
+def test_qemu_is_given_no_link_as_a_disk(tmp_path):
+    (tmp_path / "root.img").symlink_to("/etc/passwd")
+    for device in ({"type": "disk", "path": "/"}, {"content": "block", "source": str(tmp_path / "root.img")}):
+        with pytest.raises(DriverError, match="no plain file"):
+            check_plain(SimpleNamespace(volume_dir=tmp_path, devices={"d": device}))
 
 
 async def test_who_publishes_does_not_wait_for_an_instance_that_is_being_made(machine, monkeypatch):

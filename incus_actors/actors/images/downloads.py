@@ -11,6 +11,7 @@ import asyncio
 import hashlib
 import logging
 from collections.abc import Awaitable, Callable
+from contextlib import ExitStack
 from functools import partial
 
 import msgspec
@@ -28,18 +29,19 @@ from incus_actors.domain.project_rules import characters
 from incus_actors.drivers.images.base import ImageFiles, ImageMetadata, OtherImageError
 from incus_actors.errors import ApiError, ConflictError, MemberError, NotFoundError, OutcomeUnknownError
 from incus_actors.model.architectures import number_of
-from incus_actors.model.images import Image, ImageOrigin
+from incus_actors.model.images import ImageOrigin
 from incus_actors.model.transaction import NOTHING, Transaction, joined
 from incus_actors.state.queries import images as queries
 from incus_actors.state.queries import instances as instance_queries
 from incus_actors.state.queries.projects import owner_id
 from incus_actors.state.reader import Reader
 from incus_actors.state.transactions import images as transactions
-from incus_actors.state.transactions.images import NewImage, NewSource
+from incus_actors.state.transactions.images import NewImage
 from incus_actors.state.transactions.unchanged import CHANGED
 from incus_actors.tasks import spawn
 
 with lazy.imports():
+    from incus_actors.actors.images.transfers import Transfer, bytes_for, here_already, source_of
     from incus_actors.drivers.images.sources import Offer, RemoteImages
 
 _log = logging.getLogger(__name__)
@@ -119,14 +121,6 @@ class Obtain(msgspec.Struct, frozen=True):
     stays: Callable[[], None] = lambda: None
 
 
-class _Transfer(msgspec.Struct):
-    """Bytes on their way to this member, and where they are. `wishes`: how many want to register them."""
-
-    task: asyncio.Task[tuple[Offer, ImageFiles, ImageMetadata] | Exception]
-    progress: list[str | int] = msgspec.field(default_factory=lambda: ["metadata", 0, 0, 0])
-    wishes: int = 0
-
-
 def key_of(origin: ImageOrigin) -> str:
     """Return what two requests for the same bytes from the same place have in common."""
     parts = (origin.protocol, origin.server, origin.fingerprint, origin.secret, origin.certificate, origin.project)
@@ -142,7 +136,7 @@ class DownloadsActor(Actor):
         self._room = room
         self._host = host
         self._remotes = remotes
-        self._transfers: dict[str, _Transfer] = {}
+        self._transfers: dict[str, Transfer] = {}
         self._claims: dict[str, tuple[int, float]] = {}
 
     async def stopped(self, reason: str) -> None:
@@ -265,42 +259,49 @@ class DownloadsActor(Actor):
         """Fetch with all others who want the same bytes, then register for this one. Once nobody wants them any more that ends. Raises
         ApiError."""
         key, stays = key_of(origin), partial(self._stays, wish, self._owner(wish), stays)
-        with self._host.pins.hold(origin.fingerprint):
-            if key not in self._transfers:
-                await self._host.consensus().read_barrier()
-                wanted, known, files = origin.fingerprint, None, None
-                if wanted and (known := queries.find(self._host.database(), wish.project, wanted)) is not None:
-                    files = self._host.images.get(wanted)
-                if known is not None and wish.cached:
-                    return wanted  # whoever asks has not heard yet that it is here
-                if known is not None and files is not None:  # as a cache, or under other names
-                    await self._registered(origin, wish, _here_already(known.image, files), stays)
-                    return wanted
-            transfer = self._transfers.get(key)
-            if transfer is None:
-                transfer = _Transfer(
-                    spawn(self._transfer_or_why_not(key, origin, wish.project), name="image: download")
-                )
-                self._transfers[key] = transfer
-                transfer.task.add_done_callback(lambda _task: self._over(key))
-            transfer.wishes += 1
-            try:
-                await asyncio.wait({transfer.task})
-                if transfer.task.cancelled():
-                    raise MemberError("The image download was interrupted")
-                result = transfer.task.result()
-                if isinstance(result, Exception):
-                    raise result
-                registering = spawn(_awaited(self._registered(origin, wish, result, stays)), name="image: register")
-                problem = await asyncio.shield(registering)  # who leaves now leaves a row with its files
-                if isinstance(problem, ApiError):
-                    raise problem
-            finally:
-                transfer.wishes -= 1
-                if not transfer.wishes:
-                    transfer.task.cancel()
-                self._over(key)
+        if key not in self._transfers:
+            await self._host.consensus().read_barrier()
+            wanted, known, files = origin.fingerprint, None, None
+            if wanted and (known := queries.find(self._host.database(), wish.project, wanted)) is not None:
+                files = self._host.images.get(wanted)
+            if known is not None and wish.cached:
+                return wanted  # whoever asks has not heard yet that it is here
+            if known is not None and files is not None:  # as a cache, or under other names
+                await self._registered(origin, wish, here_already(known.image, files), stays)
+                return wanted
+        transfer = self._transfers.get(key)
+        if transfer is None:
+            pins = ExitStack()
+            transfer = Transfer(
+                spawn(self._transfer_or_why_not(key, origin, wish.project, pins), name="image: download"), pins
+            )
+            self._transfers[key] = transfer
+            transfer.task.add_done_callback(lambda _task: self._over(key))
+        transfer.wishes.append(wish.project)
+        try:
+            await transfer.wait(partial(self._check_room, origin, wish))
+            if transfer.task.cancelled():
+                raise MemberError("The image download was interrupted")
+            result = transfer.task.result()
+            if isinstance(result, Exception):
+                raise result
+            registering = spawn(_awaited(self._registered(origin, wish, result, stays)), name="image: register")
+            problem = await asyncio.shield(registering)  # who leaves now leaves a row with its files
+            if isinstance(problem, ApiError):
+                raise problem
+        finally:
+            transfer.wishes.remove(wish.project)
+            if not transfer.wishes:
+                transfer.task.cancel()
+            self._over(key)
         return result[1].fingerprint
+
+    def _check_room(self, origin: ImageOrigin, wish: Wish) -> None:
+        """Raise MemberError when all that is coming for a project is more than it has room for. Others who want the same go on."""
+        database, project = self._host.database(), wish.project
+        known = queries.find(database, project, origin.fingerprint) if origin.fingerprint else None
+        coming = bytes_for(project, self._transfers.values()) + self._host.uploads.bytes_of(project)
+        self._room(database, project, coming, wish.replaces if known is None else known.id)
 
     def _owner(self, wish: Wish) -> int:
         return owner_id(self._host.database(), wish.project, "images")
@@ -330,16 +331,16 @@ class DownloadsActor(Actor):
         """Fetch it no more once everybody has what came, or nobody wants it: until then whoever asks joins in."""
         transfer = self._transfers.get(key)
         if transfer is not None and not transfer.wishes and (transfer.task.done() or transfer.task.cancelling()):
-            del self._transfers[key]
+            self._transfers.pop(key).pins.close()
             self._give_up_on(key, self._host.member_id())
 
     async def _transfer_or_why_not(
-        self, key: str, origin: ImageOrigin, project: str
+        self, key: str, origin: ImageOrigin, project: str, pins: ExitStack
     ) -> tuple[Offer, ImageFiles, ImageMetadata] | Exception:
         """Several may wait for one transfer, or nobody any more: the failure is a result."""
         renewing = spawn(self._renew(key), name="image: claim")
         try:
-            return await self._transfer(key, origin, project)
+            return await self._transfer(key, origin, project, pins)
         except (ApiError, OSError) as error:
             return error
         finally:
@@ -350,13 +351,19 @@ class DownloadsActor(Actor):
             await asyncio.sleep(RENEW_S)
             await self._ask_leader(key, self._host.member_id())
 
-    async def _transfer(self, key: str, origin: ImageOrigin, project: str) -> tuple[Offer, ImageFiles, ImageMetadata]:
+    async def _transfer(
+        self, key: str, origin: ImageOrigin, project: str, pins: ExitStack
+    ) -> tuple[Offer, ImageFiles, ImageMetadata]:
         loop = asyncio.get_running_loop()
         began = loop.time()
 
         def told(part: str, done: int, total: int) -> None:
-            if key in self._transfers:
-                self._transfers[key].progress[:] = [part, done, total, int(done / max(loop.time() - began, 1e-3))]
+            if (transfer := self._transfers.get(key)) is not None:
+                transfer.parts[part] = done
+                transfer.progress[:] = [part, done, total, int(done / max(loop.time() - began, 1e-3))]
+
+        async def accept(fingerprint: str) -> None:
+            pins.enter_context(self._host.pins.hold(fingerprint))
 
         offer = await self._remotes.look_up(origin, project)
         async with self._remotes.open(origin, offer, told) as incoming:
@@ -365,6 +372,7 @@ class DownloadsActor(Actor):
                     incoming.metadata,
                     incoming.rootfs,
                     expected_fingerprint=offer.fingerprint,
+                    accept=accept,
                     turn=self._host.packing.image(project) if origin.confined else None,
                 )
             except OtherImageError as error:
@@ -405,7 +413,7 @@ class DownloadsActor(Actor):
             cached=wish.cached,
             auto_update=wish.auto_update,
             aliases=wish.aliases,
-            source=_source(origin, wish),
+            source=source_of(origin, wish.follow),
             type=metadata.type,
         )
         write = transactions.create if known is None else partial(transactions.adopt, known.id)
@@ -423,20 +431,6 @@ class DownloadsActor(Actor):
         else:
             return
         await self._register(origin, wish, offer, files, metadata)  # somebody was faster
-
-
-def _here_already(image: Image, files: ImageFiles) -> tuple[Offer, ImageFiles, ImageMetadata]:
-    """Return what would come."""
-    offer = Offer(image.fingerprint, image.type, image.architecture, files.size_bytes, properties=image.properties)
-    return offer, files, ImageMetadata(image.architecture, 0, type=image.type)
-
-
-def _source(origin: ImageOrigin, wish: Wish) -> NewSource | None:
-    if not wish.follow:
-        return None
-    numbers = {name: number for number, name in queries.PROTOCOLS.items()}
-    number = numbers.get(origin.protocol, 0)
-    return NewSource(origin.server, number, origin.certificate, wish.follow, confined=origin.confined)
 
 
 async def _awaited(work: Awaitable[object]) -> object:

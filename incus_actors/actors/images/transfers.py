@@ -1,0 +1,61 @@
+"""One download of an image: who wants it, how much of it lies here, and what is written down of where it came from.
+
+Used by DownloadsActor only. Must never count the same bytes twice for one project.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Callable, Iterable
+from contextlib import ExitStack
+from typing import Final
+
+import msgspec
+
+from incus_actors.drivers.images.base import ImageFiles, ImageMetadata
+from incus_actors.drivers.images.sources import Offer
+from incus_actors.model.images import Image, ImageOrigin
+from incus_actors.state.queries import images as queries
+from incus_actors.state.transactions.images import NewSource
+
+LOOK_S: Final = 0.1
+LOOK_BYTES: Final = 64 << 10  #: a thousand that stand still cost no look at the database
+
+
+class Transfer(msgspec.Struct):
+    """Bytes on their way to this member, and where they are. `wishes`: the project of each who wants to register them. `pins` keeps the files from
+    when they are whole: until then their fingerprint is only the word of a server, which takes as long as it likes."""
+
+    task: asyncio.Task[tuple[Offer, ImageFiles, ImageMetadata] | Exception]
+    pins: ExitStack
+    progress: list[str | int] = msgspec.field(default_factory=lambda: ["metadata", 0, 0, 0])
+    parts: dict[str, int] = {}  #: bytes of each so far
+    wishes: list[str] = []
+
+    async def wait(self, check: Callable[[], object]) -> None:
+        """Return when it has ended. `check` is called while it grows, and may raise."""
+        seen = 0
+        while not (await asyncio.wait({self.task}, timeout=LOOK_S))[0]:
+            if (size := sum(self.parts.values())) >= seen + LOOK_BYTES:
+                seen = size
+                check()
+
+
+def bytes_for(project: str, transfers: Iterable[Transfer]) -> int:
+    """Return how much has come of those that a project is waiting for."""
+    return sum(sum(one.parts.values()) for one in transfers if project in one.wishes and not one.task.done())
+
+
+def here_already(image: Image, files: ImageFiles) -> tuple[Offer, ImageFiles, ImageMetadata]:
+    """Return what would come."""
+    offer = Offer(image.fingerprint, image.type, image.architecture, files.size_bytes, properties=image.properties)
+    return offer, files, ImageMetadata(image.architecture, 0, type=image.type)
+
+
+def source_of(origin: ImageOrigin, follow: str) -> NewSource | None:
+    """Return where newer ones come from, which are called `follow` there."""
+    if not follow:
+        return None
+    numbers = {name: number for number, name in queries.PROTOCOLS.items()}
+    number = numbers.get(origin.protocol, 0)
+    return NewSource(origin.server, number, origin.certificate, follow, confined=origin.confined)

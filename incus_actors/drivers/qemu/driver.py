@@ -40,7 +40,6 @@ from incus_actors.drivers.instance_directories import make_directories, remove_d
 from incus_actors.drivers.networks.network_helper import NetworkHelper
 from incus_actors.drivers.qemu import vsock
 from incus_actors.drivers.qemu.console import Consoles
-from incus_actors.drivers.qemu.disks import check_plain
 from incus_actors.drivers.qemu.display import Display, connect, picture
 from incus_actors.drivers.qemu.holding import FROZEN, saved_memory
 from incus_actors.drivers.qemu.host import MachineHost
@@ -59,6 +58,7 @@ with lazy.imports():
     from incus_actors.drivers.qemu import companions, drive, hotplug, variables
     from incus_actors.drivers.qemu.agent import Agent
     from incus_actors.drivers.qemu.agent_exec import AgentExecSession
+    from incus_actors.drivers.qemu.disks import check_plain
     from incus_actors.drivers.qemu.domain import Surroundings, definition, validate
     from incus_actors.drivers.qemu.files import MachineFiles
     from incus_actors.drivers.qemu.state import measured_of, state_of

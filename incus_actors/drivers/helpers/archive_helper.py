@@ -41,7 +41,6 @@ ARCHITECTURES = {
 BLOCK = 512
 AT_ONCE = 1 << 18
 DISK = "rootfs.img"  #: of a virtual machine, in an archive that holds everything
-EMPTY_BYTES_MAX = 64 << 10  #: a larger one may be both files of a split image: bzip2 overlooks what follows its data
 DISK_BYTES_MAX = 1 << 44
 SQUASHFS_ROOT = "squashfs-root/"  #: what unsquashfs writes before each name
 
@@ -103,19 +102,15 @@ class Archive:
                 self.read_tar(file)
                 return
             try:
-                process = subprocess.Popen(
-                    self.decompress, stdin=file, stdout=subprocess.PIPE, stderr=subprocess.DEVNULL
-                )
+                process = subprocess.Popen(self.decompress, stdin=file, stdout=subprocess.PIPE, stderr=subprocess.PIPE)
             except FileNotFoundError:
                 raise InvalidImageError(f"{self.decompress[0]} is not installed on this server") from None
             assert process.stdout is not None
-            try:
+            assert process.stderr is not None
+            with process:  # it ends when its pipes are closed: we may send no signals
                 self.read_tar(process.stdout)
-                if process.wait() != 0:
+                if process.stderr.read() or process.wait() != 0:  # bzip2 only warns of what follows its data
                     raise InvalidImageError("Invalid image: the archive is broken or truncated")
-            finally:
-                process.stdout.close()  # it ends by that: we may send no signals
-                process.wait()
 
     def read_tar(self, stream: IO[bytes]) -> None:
         """Check every entry, and that the archive has a proper end."""
@@ -409,8 +404,6 @@ def validate(fields: Fields) -> Fields:
     elif not split:
         if not metadata.has_inside:
             raise InvalidImageError("Invalid image: there is no rootfs in it")
-        if isinstance(metadata, Archive) and not metadata.files_inside and metadata.size > EMPTY_BYTES_MAX:
-            raise InvalidImageError("Invalid image: its rootfs is empty")
     elif metadata.files_inside:  # the second archive would be unpacked through what the first has put there
         raise InvalidImageError("Invalid image: there is a rootfs in the metadata of a split image")
     elif one["rootfs_kind"] == "squashfs":

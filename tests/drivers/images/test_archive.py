@@ -398,6 +398,8 @@ async def test_the_bytes_of_a_split_image_are_no_image_when_they_are_cut_elsewhe
 
     await check(metadata, rootfs)
     await check(metadata)  # as an instance without files is published
-    for parts in ([metadata + rootfs], [metadata + rootfs[:1024], rootfs[1024:]], [bz2.compress(metadata) + rootfs]):
-        with pytest.raises(BadRequestError, match="Invalid image"):
-            await check(*parts)
+    for first in (metadata, bz2.compress(metadata)):
+        await check(first, rootfs)
+        for parts in ([first + rootfs], [first + rootfs[:1024], rootfs[1024:]]):
+            with pytest.raises(BadRequestError, match="Invalid image"):
+                await check(*parts)

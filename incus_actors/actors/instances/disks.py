@@ -255,6 +255,16 @@ def reading(host: Host, row: VolumeRow, snapshot: str) -> Iterator[None]:
         _check_whole(host, row)
 
 
+async def read_later(
+    host: Host, row: VolumeRow, snapshot: str, chunks: AsyncGenerator[bytes, None]
+) -> AsyncGenerator[bytes, None]:
+    """Yield such bytes while `reading`: they begin when whoever takes them has taken all that comes before."""
+    async with contextlib.aclosing(chunks):
+        with reading(host, row, snapshot):
+            async for chunk in chunks:
+                yield chunk
+
+
 def still(
     host: Host, volume: VolumeSpec, snapshot: str, chunks: AsyncGenerator[bytes, None]
 ) -> AsyncGenerator[bytes, None]:

@@ -9,6 +9,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 from collections.abc import AsyncGenerator, AsyncIterator, Callable, Iterable, Iterator, Mapping
+from functools import partial
 from pathlib import Path
 from typing import TypeVar
 
@@ -16,7 +17,7 @@ from msgspec import Struct, field
 
 from incus_actors import lazy
 from incus_actors.actors.host import Host
-from incus_actors.actors.instances.disks import still
+from incus_actors.actors.instances.disks import read_later, still
 from incus_actors.actors.plans.plans import Plans, busy
 from incus_actors.actors.storage.plans import NAME, VOLUME
 from incus_actors.consensus.commit import DuplicateError
@@ -202,13 +203,16 @@ class BackupStore:
                     prefix = backup_prefix(name, volume.kind)
                     found = await held.enter_async_context(driver.readable(volume, name))
                     contents.check()
+                    later = partial(read_later, self._host, contents.row, name)
                     if volume.is_disk:
                         disk = await _disk(found, f"{prefix}.img")
-                        items.append(FileItem(disk.name, disk.size, still(self._host, volume, name, disk.chunks)))
+                        items.append(
+                            FileItem(disk.name, disk.size, later(still(self._host, volume, name, disk.chunks)))
+                        )
                     if volume.content == "block":
                         continue
                     left_out = (*contents.beside, *([DISK_FILE] if volume.is_disk else ()))
-                    items.append(TreeItem(tar_of(found, prefix=prefix, without=left_out)))
+                    items.append(TreeItem(later(tar_of(found, prefix=prefix, without=left_out))))
                     for file_name, give in contents.beside.items():
                         data = await asyncio.to_thread(give, name)
                         items.append(FileItem(f"{prefix}/{file_name}", len(data), backup_files.bytes_of(data)))
@@ -218,7 +222,7 @@ class BackupStore:
         """Give the streams of the driver's own format, each as a file. One after the other they wait at `path` until they are whole."""
         driver, volume, parent = self._host.storage[contents.volume.pool.driver], contents.volume, ""
         for name in (*contents.snapshots, ""):
-            chunks = driver.send(volume, name, form, parent=parent)
+            chunks = read_later(self._host, contents.row, name, driver.send(volume, name, form, parent=parent))
             yield TreeItem(as_file(f"{backup_prefix(name, volume.kind)}.bin", chunks, path))
             parent = name
 

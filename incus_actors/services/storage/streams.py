@@ -13,7 +13,7 @@ from typing import Protocol
 
 from msgspec import Struct
 
-from incus_actors.actors.instances.disks import reading, still
+from incus_actors.actors.instances.disks import read_later, still
 from incus_actors.drivers.rsync import Wire
 from incus_actors.drivers.storage.base import RAW, TAR, choose_form
 from incus_actors.drivers.storage.volume_frames import Head, lent, pack
@@ -70,13 +70,10 @@ class VolumeSender:
         names = [] if request.volume_only or request.snapshot else self._snapshots(row)
         optimized = form not in (TAR, RAW)
 
-        async def open_item(item: str, before: str) -> AsyncGenerator[bytes, None]:
+        def open_item(item: str, before: str) -> AsyncGenerator[bytes, None]:
             snapshot = item or request.snapshot
-            with reading(tools.host, row, snapshot):  # whoever reads says how long the one before has taken
-                sent = driver.send(volume, snapshot, form, parent=before if optimized else "")
-                async with aclosing(still(tools.host, volume, snapshot, sent)) as chunks:
-                    async for chunk in chunks:
-                        yield chunk
+            chunks = driver.send(volume, snapshot, form, parent=before if optimized else "")
+            return read_later(tools.host, row, snapshot, still(tools.host, volume, snapshot, chunks))
 
         stream = pack(Head(form, (*names, "")), open_item)
         limit = tools.pool(row.pool).config_on(tools.host.member_id()).get("rsync.bwlimit", "")

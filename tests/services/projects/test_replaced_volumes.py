@@ -23,8 +23,9 @@ from incus_actors.errors import ApiError, BadRequestError, ConflictError, Member
 from incus_actors.model.images import ImagesPost
 from incus_actors.model.instances import InstancePost, InstancePut, InstanceSnapshotsPost, InstanceStatePut
 from incus_actors.model.migration import Header
-from incus_actors.model.volumes import SnapshotsPost, VolumePost, VolumePut, VolumeSource, VolumesPost
+from incus_actors.model.volumes import BackupsPost, SnapshotsPost, VolumePost, VolumePut, VolumeSource, VolumesPost
 from incus_actors.services.images.publish import PublishService
+from incus_actors.services.storage.backup_store import Contents
 from incus_actors.services.storage.migration import Parcel, VolumeMigrator
 from incus_actors.services.storage.streams import StreamRequest
 from incus_actors.tasks import spawn
@@ -345,3 +346,14 @@ async def test_who_was_kept_waiting_reads_neither_another_volume_nor_a_half(mach
         await VolumeMigrator(machine.host, None, None)._files(Parcel(row, Header(), None), Header(), None)
     if meanwhile == "refreshed":
         await end()
+
+
+async def test_an_export_that_is_left_unread_goes_on_with_no_other_volume(machine):
+    cases = machine.volumes
+    row = cases.tools.find(at("w"))
+    contents = Contents(row, cases.tools.spec(row), (), lambda _optimized: b"", lambda: None)
+    async with cases.backups.store._items(contents, BackupsPost(), machine.server.directory / "spool") as items:
+        await cases.life.rename(at("w"), VolumePost(name="x"))
+        await cases.life.create("local", "default", VolumesPost(name="w", config={"size": "1MiB"}))
+        with pytest.raises(ConflictError, match="renamed"):
+            await anext(items[-1].chunks)

@@ -21,12 +21,14 @@ def strange_files(rootfs: Path) -> None:
     subprocess.run(["setcap", "cap_net_raw+ep", rootfs / "program"], check=True)
     os.setxattr(rootfs / "program", "user.note", b"kept")
     os.symlink("/nowhere", rootfs / "dead")
+    (rootfs / "closed").mkdir(0o550)  # as /root and /usr/bin of Fedora
+    (rootfs / "pipe").chmod(0o666)
 
 
 def check_strange_files(rootfs: Path) -> None:
     one, two = (rootfs / "one").stat(), (rootfs / "two").stat()
     assert (one.st_ino, one.st_uid, one.st_gid) == (two.st_ino, 1234, 4321)
-    assert (rootfs / "pipe").is_fifo()
+    assert ((rootfs / "pipe").stat().st_mode, (rootfs / "closed").stat().st_mode) == (0o10666, 0o40550)
     sparse = (rootfs / "sparse").stat()
     assert sparse.st_size == 64 << 20
     assert sparse.st_blocks * 512 < 1 << 20

@@ -145,7 +145,8 @@ class DirStorage(PathStorage):
         """Copy every file; blocks are shared where the file system can."""
         options = ("--archive", "--sparse=always", "--reflink=auto", *commands.no_mounts(), "--no-target-directory")
         await on_pool(target.mkdir, mode=0o700)  # cp gives it the owner and mode of the source
-        within = commands.Within(live=(source,), writes=(target,))
+        # For a directory whose owner may not write to it cp needs lchmod, and glibc for that the program's own descriptors
+        within = commands.Within(live=(source,), writes=(target,), reads=(Path("/proc/self/fd"),))
         await commands.run("cp", *options, "--", str(source), str(target), timeout_s=24 * 3600, within=within)
 
     async def drop_tree(self, path: Path) -> None:

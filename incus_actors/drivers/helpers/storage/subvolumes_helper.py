@@ -4,7 +4,7 @@ Owns the attribute that marks them; no instance can set it, but any archive. Exe
 that it is given, which is dropped or restored if this fails; must never be run otherwise, for it goes by paths.
 """
 
-# ruff: noqa: PTH104, PTH118, PTH120
+# ruff: noqa: PTH101, PTH104, PTH118, PTH120
 # no pathlib: helpers must start fast
 
 import os
@@ -21,13 +21,29 @@ def _run(*command: str) -> None:
     subprocess.run(command, check=True, stdout=subprocess.DEVNULL, env={"PATH": "/usr/sbin:/usr/bin:/sbin:/bin"})
 
 
+def _open_directories(top: str) -> list[tuple[str, int]]:
+    """Let owners do everything in their directories; return those that were otherwise, with their modes. cp would, by a /proc that isn't here."""
+    left, closed = [top], []
+    while left:
+        path = left.pop()
+        if (mode := os.lstat(path).st_mode) & 0o700 != 0o700:
+            closed.append((path, mode))
+            os.chmod(path, mode | 0o700)
+        with os.scandir(path) as entries:
+            left += [entry.path for entry in entries if entry.is_dir(follow_symlinks=False)]
+    return closed
+
+
 def _convert(path: str) -> None:
     """No data is copied. Directories inside keep their marks."""
     parent = os.path.dirname(path)
     before, aside = os.lstat(parent), os.path.join(parent, f".flat-{os.urandom(8).hex()}")
     os.rename(path, aside)
     _run("btrfs", "subvolume", "create", path)
+    closed = _open_directories(aside)
     _run("cp", "--archive", "--preserve=xattr", "--reflink=auto", "--no-target-directory", aside, path)
+    for directory, mode in closed:
+        os.chmod(path + directory.removeprefix(aside), mode)
     _run("rm", "-rf", aside)
     os.utime(parent, ns=(before.st_atime_ns, before.st_mtime_ns))
 

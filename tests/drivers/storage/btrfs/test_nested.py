@@ -45,6 +45,7 @@ async def volume(driver: BtrfsStorage, pool: PoolSpec) -> VolumeSpec:
         run("btrfs", "subvolume", "create", path / name)
         (path / name / "file").write_bytes(os.fsencode(name))
     (path / "lib/layer/data").write_bytes(os.urandom(LAYER_BYTES))
+    (path / "lib/layer/closed").mkdir(0o555)
     os.chown(path / "lib/layer", 7, 8)
     kernel.snapshot(path / "lib/layer", path / "lib/child", writable=True)
     (path / "lib/child/own").touch()

@@ -283,10 +283,17 @@ async def join_stream(
     """Turn `request` into a websocket and join it with a stream until either side leaves."""
     ws = await accept_websocket(request)
     socket = OperationSocket(name, ws, request)
+
+    async def output() -> None:
+        with contextlib.suppress(
+            ConnectionError
+        ):  # a display hangs up on nonsense: the websocket ends without its end marker
+            await pump_stream_to_ws(reader, socket)
+
     async with keepalive(ws, socket.is_idle):
         ways = {
             spawn(pump_ws_to_stream(socket, writer), name=f"{name} input"),
-            spawn(pump_stream_to_ws(reader, socket), name=f"{name} output"),
+            spawn(output(), name=f"{name} output"),
         }
         try:
             await asyncio.wait(ways, return_when=asyncio.FIRST_COMPLETED)

@@ -11,7 +11,8 @@ from types import SimpleNamespace
 from typing import Any, cast
 
 import pytest
-from aiohttp import WSMessage, WSMsgType
+from aiohttp import WSMessage, WSMsgType, web
+from aiohttp.test_utils import TestClient, TestServer
 
 from incus_actors.errors import MemberError
 from incus_actors.gateway import websockets
@@ -181,3 +182,16 @@ async def test_no_ping_while_input_waits_or_output_is_unread(monkeypatch: pytest
         assert found.is_idle()
         ours.send(b"unread")
         assert not found.is_idle()
+
+
+async def test_a_stream_that_hangs_up_ends_its_websocket_without_a_traceback(caplog: pytest.LogCaptureFixture) -> None:
+    async def handler(request: web.Request) -> web.StreamResponse:
+        reader = asyncio.StreamReader()
+        reader.set_exception(ConnectionResetError())
+        return await websockets.join_stream(request, "display", reader, cast(Any, SimpleNamespace(close=lambda: None)))
+
+    application = web.Application()
+    application.router.add_get("/", handler)
+    async with TestClient(TestServer(application)) as client, client.ws_connect("/") as ws:
+        assert (await ws.receive()).type in (WSMsgType.CLOSED, WSMsgType.CLOSE, WSMsgType.ERROR)
+    assert "display output" not in caplog.text

@@ -55,10 +55,9 @@ with lazy.imports():
     from incus_actors.drivers import templates
     from incus_actors.drivers.lxc import nics
     from incus_actors.drivers.measured import Measured
-    from incus_actors.drivers.qemu import companions, drive, hotplug, variables
+    from incus_actors.drivers.qemu import companions, disks, drive, hotplug, variables
     from incus_actors.drivers.qemu.agent import Agent
     from incus_actors.drivers.qemu.agent_exec import AgentExecSession
-    from incus_actors.drivers.qemu.disks import check_plain
     from incus_actors.drivers.qemu.domain import Surroundings, definition, validate
     from incus_actors.drivers.qemu.files import MachineFiles
     from incus_actors.drivers.qemu.state import measured_of, state_of
@@ -143,7 +142,7 @@ class QemuDriver(Migrating, ExitWatches[RunningMachine]):
         self, spec: InstanceSpec, around: Surroundings, create: Callable[[str], Awaitable[object]]
     ) -> RunningMachine:
         xml = definition(spec, around)
-        await on_pool(check_plain, spec)
+        await on_pool(disks.check_plain, spec)
         if around.layout is None:
             await on_pool(variables.renew, spec, around.firmware)
         _, skipped = await drive.build(spec)

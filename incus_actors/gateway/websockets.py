@@ -285,9 +285,8 @@ async def join_stream(
     socket = OperationSocket(name, ws, request)
 
     async def output() -> None:
-        with contextlib.suppress(
-            ConnectionError
-        ):  # a display hangs up on nonsense: the websocket ends without its end marker
+        """A display hangs up on nonsense: the websocket ends without its end marker then."""
+        with contextlib.suppress(ConnectionError):
             await pump_stream_to_ws(reader, socket)
 
     async with keepalive(ws, socket.is_idle):

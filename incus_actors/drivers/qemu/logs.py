@@ -22,7 +22,7 @@ CONSOLE: Final = "console.log"
 #: `incus info --show-log` fails without it. It stays empty: why QEMU doesn't start is in the answer to the start.
 OF_QEMU: Final = "qemu.log"
 #: Beside the instance, for administrators, as they name paths of the host: what its last QEMU has said, and what its companions say.
-LAST_WORDS: Final = "qemu-last.log"
+OF_LAST_QEMU: Final = "qemu-last.log"
 OF_COMPANIONS: Final = "companions.log"
 
 
@@ -57,7 +57,7 @@ class LogKeeper:
         """A machine has ended: libvirt would keep what its QEMU has said for ever."""
         with contextlib.suppress(FileNotFoundError):
             shorten(self._complaints(spec))
-            shutil.copyfile(self._complaints(spec), spec.instance_dir / LAST_WORDS)
+            shutil.copyfile(self._complaints(spec), spec.instance_dir / OF_LAST_QEMU)
         self._complaints(spec).unlink(missing_ok=True)
 
     def _complaints(self, spec: InstanceSpec) -> Path:

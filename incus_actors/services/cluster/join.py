@@ -226,9 +226,8 @@ class JoinService:
                 configuration=configuration,
             )
 
-        with ThreadPoolExecutor(
-            1
-        ) as beside:  # while consensus stops; its end waits, so that nothing is undone before it is done
+        # While consensus stops. The end of the block waits for it, so that nothing is undone before it is done.
+        with ThreadPoolExecutor(1) as beside:
             begun = beside.submit(begin)
             await self._hooks.restart_consensus(exchange)
 

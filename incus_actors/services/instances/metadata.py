@@ -142,9 +142,8 @@ class MetadataService:
         self, instance: tuple[str, str], name: str, content: bytes, caller: Caller | None = None
     ) -> None:
         """Make or replace one. Raises MemberError "Invalid template filename"."""
-        async with self._changing.setdefault(
-            instance, asyncio.Lock()
-        ):  # they are counted, and written through one file
+        # They are counted, and written through one file
+        async with self._changing.setdefault(instance, asyncio.Lock()):
             await self._write(instance, lambda volume: files.write_template(volume, name, content))
         self._tell("instance-metadata-template-created", instance, caller, path=name)
 

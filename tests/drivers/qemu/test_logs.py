@@ -21,4 +21,4 @@ async def test_what_qemu_complains_of_has_an_end(tmp_path: Path) -> None:
     said.write_bytes(bytes(logs.BYTES_MAX + 1))
     keeper.end(spec)
     assert not said.exists()
-    assert (tmp_path / logs.LAST_WORDS).stat().st_size == logs.BYTES_KEPT
+    assert (tmp_path / logs.OF_LAST_QEMU).stat().st_size == logs.BYTES_KEPT

@@ -137,9 +137,8 @@ class BackupStore:
 
         def check_wanted() -> None:
             check_here()
-            if all(
-                backup.id != made for backup in self.rows(row)
-            ):  # its plan has gone with the row, and another may have the name
+            # Its plan has gone with the row, and another may have the name
+            if all(backup.id != made for backup in self.rows(row)):
                 raise ConflictError(f'Backup "{post.name}" was deleted while it was made')
 
         async def write() -> None:

@@ -121,9 +121,8 @@ class VolumeSnapshotService:
         tools.lifecycle("storage-volume-snapshot-created", row, caller, suffix=suffix, type=row.type)
 
     async def _take(self, volume_id: int, name: str) -> None:
-        row = queries.by_id(
-            self._tools.host.database(), volume_id
-        )  # it may have got another name before the plan began
+        """It may have got another name before the plan began."""
+        row = queries.by_id(self._tools.host.database(), volume_id)
         if row is None:
             raise NotFoundError(NOT_FOUND)
         await self._tools.ask(CreateSnapshot(self._tools.spec(row), name))

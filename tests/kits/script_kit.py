@@ -22,7 +22,7 @@ from incus_actors.scripting.claims import Claims
 from incus_actors.scripting.door import Door
 from incus_actors.scripting.house import House
 from incus_actors.security import script_keys
-from incus_actors.state.queries.projects import names
+from incus_actors.state.queries.projects import meanings
 
 SECRET = bytes(range(32))  #: of all members
 
@@ -69,7 +69,7 @@ class Scripted:
     def look_again(self) -> None:
         """As the daemon does when the trust store has changed."""
         self.access.refresh()
-        self.door.look_again(names(self.machine.database))
+        self.door.look_again(meanings(self.machine.database))
 
 
 @asynccontextmanager

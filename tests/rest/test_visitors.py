@@ -25,7 +25,7 @@ from incus_actors.rest.http import RouteSpec, read_body, sync
 from incus_actors.rest.listeners import _Listening
 from incus_actors.rest.routes.server.certificate_routes import change_certificate, delete_certificate
 from incus_actors.rest.visitors import Visitors
-from incus_actors.state.queries.projects import meanings, names
+from incus_actors.state.queries.projects import meanings
 from incus_actors.tasks import spawn
 
 
@@ -149,7 +149,7 @@ async def test_what_was_opened_with_more_rights_ends_with_them(member: TestMembe
 
         async def ended() -> set[str]:
             access.refresh()
-            door.look_again(access.has_lost, names(database))
+            door.look_again(access.has_lost, meanings(database))
             await until(lambda: len(door._visits) == sum(not task.done() for task in asked.values()))
             return {name for name, task in asked.items() if task.done()}
 
@@ -184,8 +184,8 @@ async def test_a_deleted_project_ends_nothing_elsewhere(member: TestMember, tmp_
 
     def look() -> None:
         access.refresh()
-        events.keep(names(database))
-        door.look_again(access.has_lost, names(database))
+        events.keep(meanings(database))
+        door.look_again(access.has_lost, meanings(database))
 
     listening = events.subscribe(None, frozenset({"default", "p2"}), strict=True)
     async with member.tls_session(pair) as session:
@@ -258,7 +258,7 @@ async def test_who_removes_his_own_certificate_is_told_so(member: TestMember, tm
         """As TrustService, with what the daemon does when it is written down."""
         database.execute("DELETE FROM certificates WHERE fingerprint = ?", (found,))
         access.refresh()
-        door.look_again(access.has_lost, names(database))
+        door.look_again(access.has_lost, meanings(database))
 
     member.gateway.services.trust = SimpleNamespace(remove=remove)  # type: ignore[assignment]
     async with member.tls_session(pair) as session:
@@ -425,7 +425,7 @@ async def test_who_loses_his_rights_can_not_send_the_rest_of_a_change(member: Te
         await until(lambda: any(visit.caller is not None for visit in door._visits.values()))
         database.execute("DELETE FROM certificates")
         access.refresh()
-        door.look_again(access.has_lost, names(database))
+        door.look_again(access.has_lost, meanings(database))
         revoked.set()
         with pytest.raises(aiohttp.ClientError):
             await asked

@@ -233,7 +233,7 @@ def spec_of(host: Host, row: VolumeRow) -> VolumeSpec:
 def check_same(host: Host, row: VolumeRow, snapshot: str) -> None:
     """Raise ApiError unless the place of a volume is still its own, and what is to be read there is whole: others say how long ago it was found."""
     now = queries.by_id(host.database(), row.id)
-    if now is None or now.phase or (now.project_id, now.name, now.node_id) != (row.project_id, row.name, row.node_id):
+    if now is None or now.phase or not now.is_where(row):
         raise ConflictError(f'Volume "{row.name}" has been renamed, moved or deleted meanwhile')
     if not snapshot:
         _check_whole(host, row)

@@ -167,7 +167,7 @@ class VolumeRefreshService:
         """Bring a volume of this member up to date; `snapshots` None: it keeps its own. Raises NotFoundError, BadRequestError, MemberError,
         DriverError; then it is what it was, except for snapshots that the source has no more or has made anew."""
         now = queries.by_id(self._tools.host.database(), row.id)  # its source may have taken long
-        if now is None or (now.project_id, now.name, now.node_id) != (row.project_id, row.name, row.node_id):
+        if now is None or not now.is_where(row):
             raise NotFoundError(NOT_FOUND)
         self._tools.check_idle(now)
         self._tools.check_stays(now)

@@ -48,11 +48,6 @@ def projects(db: Reader) -> list[ProjectRow]:
     ]
 
 
-def names(db: Reader) -> frozenset[str]:
-    """Return the names of all projects."""
-    return frozenset(row[0] for row in db.query("SELECT name FROM projects"))
-
-
 def meanings(db: Reader) -> dict[str, tuple[int, tuple[bool, ...]]]:
     """Return what the name of each project means: its id, and whether it has its own images, profiles and volumes."""
     features = ("images", "profiles", "storage.volumes")

@@ -49,6 +49,10 @@ class VolumeRow(Struct, frozen=True):
         """Return what users are told: a virtual machine's is a disk to them, whatever lies beside that here."""
         return "block" if self.type == "virtual-machine" else self.content
 
+    def is_where(self, before: VolumeRow) -> bool:
+        """Return whether it has the project, the name and the member that an older row of it tells."""
+        return (self.project_id, self.name, self.node_id) == (before.project_id, before.name, before.node_id)
+
 
 class SnapshotRow(Struct, frozen=True):
     """One snapshot of a volume; `expires_at` "" for never."""

@@ -32,6 +32,7 @@ CHUNK_BYTES = 256 << 10
 _PIPE_BYTES = 1 << 20  #: what a process may pass to everybody's pipes; by itself one holds 64 KiB
 _GATHER_S, _GATHER_S_MAX, _SLOWER = 0.002, 0.016, 1.01  # slowly: a move is many short streams, each waits for the last
 DEADLINE_S = 120.0
+HELPER_CODE = (Path(__file__).parent / "helpers", Path(sys.base_prefix))
 #: Whoever waits for the programs has a right to the whole machine: they are as quick as any other, also those that are `patient`.
 in_a_hurry: ContextVar[bool] = ContextVar("in_a_hurry", default=False)
 
@@ -68,10 +69,13 @@ def confined_helper(
     name: str, *arguments: str, reads: Sequence[Path] = (), writes: Sequence[Path] = (), patient: bool = True
 ) -> list[str]:
     """Return the command of a helper of ours that sees nothing of the host but these paths, and the code that it is made of."""
+    return Within(reads=(*HELPER_CODE, *reads), writes=writes, patient=patient).around(helper_inside(name, *arguments))
+
+
+def helper_inside(name: str, *arguments: str) -> list[str]:
+    """Return the command of a helper for whoever is confined already, and reads HELPER_CODE."""
     python, *rest = helper_argv(name, *arguments)
-    own = (Path(__file__).parent / "helpers", Path(sys.base_prefix))
-    within = Within(reads=(*own, *reads), writes=writes, patient=patient)
-    return within.around([str(Path(python).resolve()), *rest])
+    return [str(Path(python).resolve()), *rest]
 
 
 class CommandError(DriverError):

@@ -28,6 +28,9 @@ _OPEN_TREE, _MOUNT_SETATTR = 428, 442  # the same numbers on every architecture
 _OPEN_TREE_CLONE, _AT_EMPTY_PATH, _MOUNT_ATTR_IDMAP = 1, 0x1000, 0x00100000
 OPEN_MAX = 256  #: directories above each other, of a tree that may be as deep, and as wide, as a tenant likes
 _CAPABILITY = "security.capability"
+_ACLS = ("system.posix_acl_access", "system.posix_acl_default")
+_ACL_ENTRY = struct.Struct("<HHI")  #: kind, rights, id; behind four bytes of version
+_ACL_KINDS = {2: 0, 8: 1}  #: of entries that name a user or a group → which of two bases counts
 _VFS_CAP_REVISION_2, _VFS_CAP_REVISION_3 = 0x02000000, 0x03000000
 
 libc = ctypes.CDLL(None, use_errno=True)
@@ -160,21 +163,29 @@ def mount_of(descriptor: int) -> str:
 
 
 def shift_one(directory: int, name: str, old: tuple[int, int], new: tuple[int, int], size: int) -> None:
-    """Change one entry; keeps the set-id bits and rewrites file capabilities for the new root."""
+    """Change one entry; keeps the set-id bits and rewrites ACLs, and file capabilities for the new root."""
     found = os.lstat(name) if directory < 0 else os.stat(name, dir_fd=directory, follow_symlinks=False)
     uid, gid = moved(found.st_uid, old[0], new[0], size), moved(found.st_gid, old[1], new[1], size)
     if (uid, gid) == (found.st_uid, found.st_gid):
         return
-    capability = b""
     path = f"/proc/self/fd/{directory}/{name}"
-    if stat.S_ISREG(found.st_mode):
-        with contextlib.suppress(OSError):
-            capability = os.getxattr(path, _CAPABILITY, follow_symlinks=False)
+    for kind in () if stat.S_ISLNK(found.st_mode) else _ACLS[: 1 + stat.S_ISDIR(found.st_mode)]:
+        if acl := attribute(path, kind):  # before the owner, which tells a repeated run that all is done
+            os.setxattr(path, kind, moved_acl(acl, old, new, size), follow_symlinks=False)
+    capability = attribute(path, _CAPABILITY) if stat.S_ISREG(found.st_mode) else b""
     os.chown(name, uid, gid, dir_fd=directory, follow_symlinks=False)
     if not stat.S_ISLNK(found.st_mode):
         set_mode(directory, name, stat.S_IMODE(found.st_mode))
     if capability:
         os.setxattr(path, _CAPABILITY, moved_capability(capability, new[0]), follow_symlinks=False)
+
+
+def attribute(path: str, name: str) -> bytes:
+    """Return an extended attribute, b"" if there is none, or the file system knows none."""
+    try:
+        return os.getxattr(path, name, follow_symlinks=False)
+    except OSError:
+        return b""
 
 
 def set_mode(directory: int, name: str, mode: int) -> None:
@@ -192,6 +203,17 @@ def moved(number: int, old: int, new: int, size: int) -> int:
     """Return the id after the move. Overlapping ranges: only ids below the distance of the two can be moved,
     so that repeating an interrupted run changes nothing twice."""
     return number - old + new if old <= number < old + min(size, abs(new - old)) else number
+
+
+def moved_acl(value: bytes, old: tuple[int, int], new: tuple[int, int], size: int) -> bytes:
+    """Return an ACL whose users and groups are moved as owners are."""
+    result = bytearray(value[:4])
+    for kind, rights, number in _ACL_ENTRY.iter_unpack(value[4:]):
+        which = _ACL_KINDS.get(kind)
+        result += _ACL_ENTRY.pack(
+            kind, rights, number if which is None else moved(number, old[which], new[which], size)
+        )
+    return bytes(result)
 
 
 def moved_capability(value: bytes, root: int) -> bytes:

@@ -7,6 +7,7 @@ the files' owners on disk: what root of the instance owns belongs to root in the
 from __future__ import annotations
 
 import contextlib
+import shlex
 import tempfile
 from collections.abc import AsyncGenerator, Mapping, Sequence
 from pathlib import Path
@@ -16,7 +17,7 @@ from incus_actors.drivers import commands
 from incus_actors.drivers.commands import Within
 from incus_actors.drivers.disk_room import while_room
 from incus_actors.drivers.images.files import INCOMING
-from incus_actors.drivers.images.unpack import PACKED_DISK
+from incus_actors.drivers.images.unpack import ATTRIBUTES, PACKED_DISK
 from incus_actors.drivers.rootfs import IDS, RootfsOwners
 from incus_actors.drivers.storage.backup_files import compressor, plain_file
 from incus_actors.drivers.storage.base import DISK_FILE
@@ -24,7 +25,6 @@ from incus_actors.drivers.storage.pool_threads import on_pool
 
 DISK_S = 24 * 3600.0  #: the longest that compressing a disk may take
 SQUASHFS = "squashfs"  #: the algorithm that is a file system
-_ATTRIBUTES = ("--xattrs", "--xattrs-include=user.*", "--xattrs-include=security.capability")
 
 
 async def pack(volume: Path, metadata: Mapping[str, Any], algorithm: str, beside: Path) -> AsyncGenerator[bytes, None]:
@@ -42,10 +42,15 @@ async def pack(volume: Path, metadata: Mapping[str, Any], algorithm: str, beside
     with tempfile.TemporaryDirectory(prefix=INCOMING, dir=beside) as name:
         work = Path(name)
         await on_pool((work / "metadata.yaml").write_text, yaml.safe_dump(dict(metadata), sort_keys=True))
+        command = ["tar", "--create", "--file=-", "--numeric-owner", *ATTRIBUTES]
         if makes_squashfs:
             packer = ["sqfstar", "-quiet", "-no-progress", "-comp", "zstd", str(work / SQUASHFS)]
-        command = ["tar", "--create", "--file=-", "--numeric-owner", *_ATTRIBUTES]
-        command += [f"--use-compress-program={' '.join(packer)}"] if packer else []
+            command.append("--pax-option=delete=mtime")  # sqfstar ends at a time that a squashfs can't hold
+        bases = await on_pool(RootfsOwners().on_disk, volume)
+        if makes_squashfs or bases != (0, 0):
+            acls = (*map(str, (*bases, IDS)), "lost" if makes_squashfs else "kept")
+            packer = commands.helper_inside("storage/acls_helper", *acls, *(packer or ["cat"]))
+        command += [f"--use-compress-program={shlex.join(packer)}"] if packer else []
         templates = ["templates"] if await on_pool((volume / "templates").is_dir) else []
         if await on_pool(disk.is_file):
             convert = ("qemu-img", "convert", "-f", "raw", "-O", "qcow2", "-c", str(disk), str(work / PACKED_DISK))
@@ -54,7 +59,7 @@ async def pack(volume: Path, metadata: Mapping[str, Any], algorithm: str, beside
             command += [f"--directory={work}", "metadata.yaml", PACKED_DISK]
             command += [f"--directory={volume}", *templates] if templates else []  # tar refuses one without files
         else:
-            command += await _owner_maps(volume, work)
+            command += await _owner_maps(volume, work, bases)
             command += [f"--directory={work}", "metadata.yaml", f"--directory={volume}", *templates, "rootfs"]
         async with contextlib.aclosing(
             _output(command, volume, work, work / SQUASHFS if makes_squashfs else None)
@@ -67,9 +72,9 @@ async def _output(command: Sequence[str], volume: Path, work: Path, file: Path |
     """Yield what a packer writes, to its output or to `file`: the beginning of a squashfs says where its end is. Raises CommandError,
     OSError."""
     if file is None:
-        output = commands.output_of(*command, within=Within((), (work, volume), patient=True))
+        output = commands.output_of(*command, within=Within((), (work, volume, *commands.HELPER_CODE), patient=True))
     else:
-        within = Within((work,), (volume,), patient=True)
+        within = Within((work,), (volume, *commands.HELPER_CODE), patient=True)
         await while_room(commands.run(*command, timeout_s=DISK_S, within=within), work)
         output = plain_file(file)
     async with contextlib.aclosing(output) as chunks:
@@ -77,9 +82,8 @@ async def _output(command: Sequence[str], volume: Path, work: Path, file: Path |
             yield chunk
 
 
-async def _owner_maps(volume: Path, work: Path) -> list[str]:
+async def _owner_maps(volume: Path, work: Path, bases: tuple[int, int]) -> list[str]:
     """Return the options that give files their owners inside, nothing where they have them on disk."""
-    bases = await on_pool(RootfsOwners().on_disk, volume)
     if bases == (0, 0):
         return []
     found = bytearray()

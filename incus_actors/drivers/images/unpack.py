@@ -40,6 +40,11 @@ _BUFFERS_MIB = (
 )
 _TOO_MUCH = "Failed to unpack the image: it unpacks to far more than its size"
 PACKED_DISK = "rootfs.img"  #: the disk of a virtual machine in an image that is one archive
+#: What images keep of files. ACLs as attributes, which hold numbers: tar's `--acls` would write and read the names of the host's users.
+ATTRIBUTES = (
+    "--xattrs",
+    *(f"--xattrs-include={name}" for name in ("user.*", "security.capability", "system.posix_acl_*")),
+)
 
 #: Makes an unpacker's command for the archive at a path, or ("-") at its standard input.
 Command = Callable[[str], list[str]]
@@ -141,7 +146,7 @@ def _tar(target: Path, compression: str, inside: str) -> Command:
     faster = compression == "gz" and which("pigz") is not None  # by a fifth
     options += ["--use-compress-program=pigz"] if faster else DECOMPRESSORS[compression][1]
     if os.geteuid() == 0:
-        options += ["--same-owner", "--xattrs", "--xattrs-include=user.*", "--xattrs-include=security.capability"]
+        options += ["--same-owner", *ATTRIBUTES]
     else:
         options.append("--no-same-owner")
     return lambda archive: ["tar", "--extract", f"--file={archive}", *options]

@@ -3,10 +3,17 @@
 from __future__ import annotations
 
 import io
+import os
+import struct
+import subprocess
 import tarfile
 from pathlib import Path
 
+import pytest
+
+from incus_actors.drivers.images import unpack
 from incus_actors.drivers.images.pack import pack
+from incus_actors.drivers.rootfs import RootfsOwners
 from incus_actors.drivers.storage.base import DISK_FILE
 
 
@@ -16,3 +23,41 @@ async def test_a_machine_without_templates_becomes_one(tmp_path: Path) -> None:
     data = b"".join([chunk async for chunk in pack(tmp_path / "v", {}, "none", tmp_path / "images")])
     with tarfile.open(fileobj=io.BytesIO(data)) as archive:
         assert archive.getnames() == ["metadata.yaml", "rootfs.img"]
+
+
+ACCESS, DEFAULT = "system.posix_acl_access", "system.posix_acl_default"
+
+
+def _acl(user: int, group: int) -> bytes:
+    """Both may do all, the file's own group may read."""
+    entries = ((1, 7, -1), (2, 7, user), (4, 4, -1), (8, 7, group), (16, 7, -1), (32, 0, -1))
+    return struct.pack("<I", 2) + b"".join(struct.pack("<HHi", *entry) for entry in entries)
+
+
+async def _published(tmp_path: Path, base: tuple[int, int], algorithm: str) -> Path:
+    volume = tmp_path / "v"
+    (volume / "rootfs/d").mkdir(parents=True)
+    (volume / "rootfs/d/f").write_text("x" * 700)
+    os.utime(volume / "rootfs/d/f", (-5, -5))
+    os.setxattr(volume / "rootfs/d/f", ACCESS, _acl(1, 2))
+    os.setxattr(volume / "rootfs/d", DEFAULT, _acl(3, 4))
+    await RootfsOwners().ensure(volume, base)
+    assert os.getxattr(volume / "rootfs/d/f", ACCESS) == _acl(base[0] + 1, base[1] + 2)
+    (tmp_path / "image").write_bytes(b"".join([chunk async for chunk in pack(volume, {}, algorithm, tmp_path / "i")]))
+    return tmp_path / "image"
+
+
+@pytest.mark.real
+@pytest.mark.parametrize("base", [(0, 0), (1_000_000, 2_000_000)])
+async def test_acls_are_in_an_image_with_the_ids_inside_and_come_out_of_it(tmp_path, base) -> None:
+    image = await _published(tmp_path, base, "none")
+    subprocess.run(unpack._tar(tmp_path, "", "rootfs/")(str(image)), check=True)
+    assert os.getxattr(tmp_path / "rootfs/d/f", ACCESS) == _acl(1, 2)
+    assert os.getxattr(tmp_path / "rootfs/d", DEFAULT) == _acl(3, 4)
+
+
+@pytest.mark.real
+async def test_in_a_squashfs_which_holds_no_acls_a_group_gains_nothing(tmp_path) -> None:
+    image = await _published(tmp_path, (0, 0), "squashfs")
+    subprocess.run(["unsquashfs", "-q", "-n", "-d", tmp_path / "out", image], check=True)
+    assert (tmp_path / "out/rootfs/d/f").stat().st_mode & 0o777 == 0o740

@@ -10,6 +10,7 @@ import asyncio
 import contextlib
 import logging
 import os
+import re
 import shutil
 import tempfile
 from collections.abc import AsyncGenerator, Awaitable, Callable, Sequence
@@ -28,7 +29,7 @@ from incus_actors.drivers.storage.pool_threads import on_pool
 from incus_actors.drivers.storage.specs import VolumeSpec
 from incus_actors.drivers.storage.tar_changes import changes_of
 from incus_actors.drivers.storage.volume_frames import Head, pack
-from incus_actors.errors import ConflictError
+from incus_actors.errors import ApiError, ConflictError
 
 _log = logging.getLogger(__name__)
 
@@ -40,6 +41,9 @@ TAKEN_S: Final = 600.0  #: so long the receiver may take for what it has got; th
 TELLS: Final = "tells"  #: said by receivers that tell when they have a pass, and leave out empty ones
 WORK_S: Final = 3600.0
 SILENT_S: Final = 600.0  #: root of an instance can hold a directory, and so whoever reads it
+_TORN: Final = re.compile(
+    r"tar --extract .*: (Not a directory|Is a directory|File exists|Directory not empty|No such file or directory|Too many levels)"
+)
 
 
 class Departure(Struct):
@@ -168,6 +172,12 @@ class Departure(Struct):
 
     async def _ask(self, message: object) -> None:
         await self.system.ref(STORAGE_PATH).ask(message, deadline_s=WORK_S)
+
+
+def is_torn(error: ApiError) -> bool:
+    """Return whether the new place says that the passes don't fit together. tar lists a tree first and reads it afterwards: if a directory
+    becomes a file in between, or the other way round, it writes what no tar unpacks."""
+    return _TORN.search(str(error)) is not None
 
 
 def _fresh_notes(work: Path) -> Path:

@@ -20,7 +20,7 @@ from msgspec.structs import replace
 from incus_actors.actors.host import Host
 from incus_actors.actors.instances import live
 from incus_actors.actors.instances.arrivals import ARRIVALS_PATH, SEND, Arrive, Expect
-from incus_actors.actors.instances.departures import Departure, forget_moments
+from incus_actors.actors.instances.departures import Departure, forget_moments, is_torn
 from incus_actors.actors.instances.host_stop import note_asked, timeout_of, was_asked
 from incus_actors.actors.instances.kept_backups import LeavingBackups, TakeBackups, leaving, offered
 from incus_actors.actors.instances.messages import Settle, Stop
@@ -128,14 +128,15 @@ class MovePlans:
         stopped = Stopwatch()
         departure = self._departure(record, volume, options, stopped)
         await forget_moments(host, self._system, volume)  # of an earlier try
-        if departure.stop is not None:
-            await host.driver.foresee(record.type)
-        with offered(host, departure) as secret, offered(host, backups) as kept:
-            wish = Arrive(record.id, host.member_id(), work.plan.claim, secret, work.details[POOL], project, name, kept)
-            try:
-                volume_id, plan_id, claim = await self._bring(record, to, wish, options)
-            finally:
-                departure.end()
+        try:
+            volume_id, plan_id, claim = await self._bring(record, departure, backups, work)
+        except ApiError as error:
+            if departure.stop is None or not is_torn(error):
+                raise
+            _log.warning("instance %s stops, and all of it is sent again: %s", record.name, error)
+            await departure.stop()
+            whole = self._departure(record, volume, options, stopped)
+            volume_id, plan_id, claim = await self._bring(record, whole, backups, work)
         if stopped.began:
             _log.info("instance %s is on member %d: %s", record.name, to, stopped)
         work.turn = to
@@ -168,13 +169,28 @@ class MovePlans:
             switch = joined(leave_behind(host, record), switch)
         return switch if change is None else joined(switch, await options.besides(change))
 
-    async def _bring(self, record: InstanceRecord, to: int, wish: Arrive, options: MoveOptions) -> Any:
+    async def _bring(
+        self, record: InstanceRecord, departure: Departure, backups: LeavingBackups | None, work: Work
+    ) -> Any:
         """Return the answer of the new place, when that has everything. Raises ApiError."""
+        host, options, there = self._host, work.given, work.details
+        assert isinstance(options, MoveOptions)
 
         async def arrive(running: live.Live | None = None) -> Any:
-            return await self._system.ref(ARRIVALS_PATH, to).ask(replace(wish, live=running), deadline_s=WORK_S)
+            return await self._system.ref(ARRIVALS_PATH, int(there[MEMBER])).ask(
+                replace(wish, live=running), deadline_s=WORK_S
+            )
 
-        return await (live.hand_over(self._host, record, arrive, options.sent) if options.live else arrive())
+        if departure.stop is not None:
+            await host.driver.foresee(record.type)
+        with offered(host, departure) as secret, offered(host, backups) as kept:
+            wish = Arrive(
+                record.id, host.member_id(), work.plan.claim, secret, there[POOL], there[PROJECT], there[INSTANCE], kept
+            )
+            try:
+                return await (live.hand_over(host, record, arrive, options.sent) if options.live else arrive())
+            finally:
+                departure.end()
 
     def _departure(
         self, record: InstanceRecord, volume: VolumeSpec, options: MoveOptions, stopped: Stopwatch

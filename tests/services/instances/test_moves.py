@@ -17,6 +17,7 @@ from incus_actors.actors.instances import departures
 from incus_actors.actors.instances.messages import ActorFor, Rename
 from incus_actors.drivers import disk_room
 from incus_actors.drivers.base import DriverError, RunStatus
+from incus_actors.drivers.storage.tar_parts import small_file
 from incus_actors.errors import ApiError
 from incus_actors.model.instances import InstancePost, InstanceSource
 from incus_actors.state.queries import plans as plan_queries
@@ -121,6 +122,28 @@ async def test_it_stops_when_the_new_place_has_all_until_then(pair, monkeypatch,
     await moves.move(moves.to_member(1, 2), ignore)
     assert order[: passes + 2] == [*(["taken"] * passes), "stop c1", "taken"]
     assert second.driver.running == {"c1": RunStatus.RUNNING}
+
+
+async def test_passes_that_do_not_fit_together_are_followed_by_all_of_the_stopped_instance(pair, monkeypatch):
+    first, second = pair
+    await first.create("c1", start=True)
+    changes_of, passes = departures.changes_of, []
+
+    async def torn(path, notes, *, still):
+        passes.append(still)
+        if not still:  # it was a file when it was read, and a directory again for what is in it
+            yield small_file("./rootfs/d", b"") + small_file("./rootfs/d/f", b"") + bytes(1024)
+            return
+        async for chunk in changes_of(path, notes, still=still):
+            yield chunk
+
+    monkeypatch.setattr(departures, "changes_of", torn)
+    moves = first.instances.moves
+    await moves.move(moves.to_member(1, 2), ignore)
+    await settled(first, second)
+    assert (passes, first.driver.running, second.driver.running) == ([False, True], {}, {"c1": RunStatus.RUNNING})
+    assert [path.name for path in (second.volume("c1") / "rootfs").iterdir()] == ["etc"]
+    assert content(second).read_text() == "x"
 
 
 async def test_in_a_pool_that_members_share_only_the_rows_change(pair, monkeypatch):

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
-from collections.abc import AsyncGenerator, AsyncIterator, Callable, Iterable, Iterator, Mapping
+from collections.abc import AsyncGenerator, AsyncIterator, Callable, Collection, Iterable, Iterator, Mapping
 from functools import partial
 from pathlib import Path
 from typing import TypeVar
@@ -192,6 +192,8 @@ class BackupStore:
         driver = self._host.storage[contents.volume.pool.driver]
         form = driver.stream_formats[0]
         optimized = post.optimized_storage and form not in (TAR, RAW)
+        if volume.kind == "virtual-machine" and not optimized:
+            _check_apart(contents.snapshots)
         index = await asyncio.to_thread(contents.index, optimized)
         items: list[FileItem | TreeItem] = [FileItem(backup_files.INDEX, len(index), backup_files.bytes_of(index))]
         async with contextlib.AsyncExitStack() as held:
@@ -329,6 +331,15 @@ def check_name(name: str) -> None:
     if "/" in name:
         raise BadRequestError("Backup names may not contain slashes")
     check_snapshot_name(name)
+
+
+def _check_apart(snapshots: Collection[str]) -> None:
+    """Raise BadRequestError if the disk of one snapshot of a machine would have the name of another one's directory, in Incus' format."""
+    for name in snapshots:
+        if f"{name}.img" in snapshots:
+            raise BadRequestError(
+                f'A backup can\'t tell the snapshots "{name}" and "{name}.img" apart: rename one of them'
+            )
 
 
 async def _disk(found: Path, name: str) -> FileItem:

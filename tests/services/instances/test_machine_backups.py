@@ -118,3 +118,10 @@ async def test_a_copy_of_a_running_machine_is_one_moment_of_it(machine: Machine)
     assert status == 200, operation
     assert machine.driver.calls[:2] == ["still v1", "goes on v1"]
     assert read(disk(machine, "v2")) == b"second"
+
+
+async def test_no_backup_is_made_in_which_a_disk_and_a_directory_have_one_name(machine: Machine) -> None:
+    """It was made, and nobody could import it."""
+    await machine.instances.snapshots.create("default", "v1", InstanceSnapshotsPost(name="s0.img"))
+    with pytest.raises(ApiError, match=r'"s0" and "s0\.img" apart: rename'):
+        await export(machine)

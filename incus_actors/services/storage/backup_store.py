@@ -258,13 +258,18 @@ class BackupStore:
         await self._host.commit(transactions.delete_backup(volume_id, name))
         await backup_files.remove_archive(path)  # it may have been finished just before its row went
 
-    async def reconcile(self) -> list[int]:
-        """Files and rows that lost each other, and unfinished files, go: after a start. Return the volumes that others have taken over, and whose
-        backups may be nowhere but here. Raises ApiError, OSError."""
+    def strays(self) -> set[int]:
+        """Return the volumes of which backups lie here though they are another member's, or nobody's. Raises OSError."""
+        database, own = self._host.database(), self._host.member_id()
+        kept = {int(path.name) for path in self._base.glob("*") if path.name.isdecimal()}
+        return {number for number in kept if (row := queries.by_id(database, number)) is None or row.node_id != own}
+
+    async def reconcile(self) -> None:
+        """Files and rows that lost each other, and unfinished files, go: after a start. Those of volumes that others have taken over
+        stay: they may be nowhere but here. Raises ApiError, OSError."""
         database = self._host.database()
         rows = queries.volumes(database, node_id=self._host.member_id())
-        kept = {int(path.name) for path in self._base.glob("*") if path.name.isdecimal()} - {row.id for row in rows}
-        others = [row for number in sorted(kept) if (row := queries.by_id(database, number)) is not None]
+        others = [row for number in sorted(self.strays()) if (row := queries.by_id(database, number)) is not None]
         wanted = {str(row.id): {one.name for one in self.rows(row)} for row in (*rows, *others) if row.type != "image"}
         for row in () if leases.lost(database) - {self._host.member_id()} else rows:  # who is lost may have the files
             for name in wanted.get(str(row.id), ()):
@@ -276,7 +281,6 @@ class BackupStore:
                     path.unlink()
             if directory.is_dir() and not wanted.get(directory.name):
                 directory.rmdir()
-        return [row.id for row in others if wanted.get(str(row.id))]
 
     # --- what comes in --------------------------------------------------------------------------------------
 

@@ -1,6 +1,6 @@
 """Backups whose instance or volume was taken over while this member was away: they follow it now (docs/ha.md 6).
 
-Owns their way there. Begun by schedule.py after a start; must never remove a file that the volume's member may lack.
+Owns their way there. Begun by schedule.py, which looks every minute; must never remove a file that the volume's member may lack.
 """
 
 from __future__ import annotations

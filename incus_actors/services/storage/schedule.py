@@ -22,6 +22,7 @@ from incus_actors.model.volumes import SnapshotsPost
 from incus_actors.services.projects.database_room import check_database_room
 from incus_actors.services.storage.backup_store import BackupStore
 from incus_actors.services.storage.volume_tools import VolumeAddress, VolumeTools, rfc3339
+from incus_actors.state.queries import plans
 from incus_actors.state.queries import volumes as queries
 from incus_actors.state.queries.volumes import SnapshotRow, VolumeRow
 from incus_actors.tasks import spawn
@@ -65,6 +66,7 @@ class VolumeSchedule:
         self._task: asyncio.Task[None] | None = None
         self._ticks: set[asyncio.Task[None]] = set()
         self._busy: set[str] = set()  #: projects that an earlier minute still works for
+        self._following: set[int] = set()  #: volumes whose backups are on their way to them
         self.others: list[Callable[[], Iterable[Kept]]] = []
 
     def start(self) -> None:
@@ -87,8 +89,7 @@ class VolumeSchedule:
             except UnavailableError:
                 await asyncio.sleep(AGAIN_S)  # what rows say is certain only then
         try:
-            if taken_over := await self._backups.reconcile():
-                self._beside(hand_over(self._tools.host, self._tools.system, taken_over), "backups follow a takeover")
+            await self._backups.reconcile()
         except (ApiError, OSError) as error:
             _log.warning("backups of volumes are not looked through: %s", error)
         self._begin(starting=True)
@@ -99,6 +100,20 @@ class VolumeSchedule:
 
     def _begin(self, *, starting: bool = False) -> None:
         self._beside(self.tick(starting=starting), "one minute")
+
+    def _look_for_strays(self) -> None:
+        """Have backups follow that a takeover has left here: a member that was only cut off doesn't start again. Not during a move, which brings
+        them before their volume. Raises ApiError, OSError."""
+        strays = self._backups.strays() - self._following
+        if strays and not any(plan.kind == "instance.move" for plan in plans.plans(self._tools.host.database())):
+            self._following |= strays
+            self._beside(self._follow(strays), "backups follow a takeover")
+
+    async def _follow(self, volume_ids: set[int]) -> None:
+        try:
+            await hand_over(self._tools.host, self._tools.system, sorted(volume_ids))
+        finally:
+            self._following -= volume_ids
 
     def _beside(self, work: Coroutine[Any, Any, None], name: str) -> None:
         tick = spawn(work, name=f"volume schedule: {name}")
@@ -154,6 +169,10 @@ class VolumeSchedule:
                     _log.warning("the expired snapshot %s of %s stays: %s", name, kept.title, error)
 
     async def _drop_backups(self, now: str) -> None:
+        try:
+            self._look_for_strays()
+        except (ApiError, OSError) as error:
+            _log.warning("backups that others should have are not looked for: %s", error)
         for volume_id, name in queries.expired_backups(self._tools.host.database(), self._tools.host.member_id(), now):
             try:
                 await self._backups.drop(volume_id, name)

@@ -270,6 +270,18 @@ async def test_backups_follow_an_instance_that_was_taken_over_when_their_server_
     assert sorted(kept_files(second)) == ["new", "old"]
 
 
+async def test_the_backup_of_what_was_deleted_elsewhere_goes_without_a_restart(pair):
+    first, _ = pair
+    await first.create("c1")
+    await first.instances.backups.create("default", "c1", BackupsPost(name="own", compression_algorithm="none"))
+    left = first.server.directory / "backups/custom/987"
+    left.mkdir()
+    (left / "old").touch()
+    await first.volumes.schedule.tick()
+    await until(lambda: not left.exists())
+    assert kept_files(first) == ["own"]
+
+
 async def test_a_server_that_is_cut_off_writes_no_more_into_what_others_take_over(pair, monkeypatch):
     """Its instance was frozen, but a session at the files went on, and so did an upload."""
     first, _ = pair

@@ -36,7 +36,7 @@ from incus_actors.state.queries import instances as queries
 from incus_actors.state.queries import plans as plan_queries
 from incus_actors.state.queries.instances import InstanceRecord
 from incus_actors.state.transactions import volumes as transactions
-from incus_actors.state.transactions.plans import TOPIC
+from incus_actors.state.transactions.plans import TOPIC, instance_names
 from incus_actors.state.transactions.volumes import NewVolume
 from incus_actors.tasks import spawn
 
@@ -181,7 +181,8 @@ class ArrivalsActor(Actor):
         await host.check_new(volume)
         with plans.new("volume.create") as plan:
             try:
-                outcome = await plans.begin(plan, transactions.create(new))
+                free = instance_names(new.project_id).not_promised(new.name)
+                outcome = await plans.begin(plan, transactions.create(new), free)
             except DuplicateError:
                 raise ConflictError(f'Instance volume "{message.name}" already exists on the target') from None
             volume_id = int(outcome.rows[0][0][0] or 0)

@@ -36,14 +36,13 @@ from incus_actors.actors.instances.messages import (
     Stop,
     Update,
 )
-from incus_actors.actors.instances.plans import check_pool
-from incus_actors.actors.instances.snapshot_plans import NAME, check_no_plan
+from incus_actors.actors.instances.plans import check_pool, rename
+from incus_actors.actors.instances.snapshot_plans import check_no_plan
 from incus_actors.actors.instances.stateful import check_stateful, has_memory
 from incus_actors.actors.instances.updates import Updates
 from incus_actors.actors.plans.plans import Plans
 from incus_actors.actors.runtime.actor import Actor, Later
 from incus_actors.actors.storage.messages import ActivateVolume
-from incus_actors.actors.storage.plans import finish_leftovers
 from incus_actors.domain.instance_config import SAVED, is_true
 from incus_actors.drivers.base import InstanceSpec, RunStatus
 from incus_actors.errors import ApiError, BadRequestError, ConflictError, NotFoundError
@@ -426,12 +425,7 @@ class InstanceActor(Actor):
         record = self._ready()
         if self._host.status(record) is not RunStatus.STOPPED:
             raise BadRequestError("Renaming of running instance not allowed")
-        plans = Plans(self._host, self.context.system)
-        await finish_leftovers(self._host, plans, record.project_id, message.name)
-        await self._host.check_new(replace(self._host.volume_of(record), name=message.name))
-        with plans.new("instance.rename", record.id, {NAME: message.name}) as plan:
-            await plans.begin(plan, transactions.still_here(record.id, record.node_id))
-            await plans.run(plan)
+        await rename(self._host, Plans(self._host, self.context.system), record, message.name)
         renamed = replace(record, name=message.name)
         self._tell_all("instance-renamed", renamed, message.caller, {"old_name": record.name})
 

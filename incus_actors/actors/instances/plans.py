@@ -19,9 +19,11 @@ from incus_actors.actors.instances.moves import MovePlans, leave_behind
 from incus_actors.actors.instances.recovery import Beginnings
 from incus_actors.actors.instances.snapshot_plans import NAME, SnapshotPlans, ask_instance
 from incus_actors.actors.plans.kinds import Kind, Step, Work
+from incus_actors.actors.plans.plans import Plans
 from incus_actors.actors.runtime.ref import ActorRef
 from incus_actors.actors.runtime.system import ActorSystem
 from incus_actors.actors.storage.messages import CheckPool, CreateVolume, DeleteVolume, RenameVolume
+from incus_actors.actors.storage.plans import finish_leftovers
 from incus_actors.drivers.base import DriverError, Progress, RunStatus
 from incus_actors.drivers.images.base import ImageFiles
 from incus_actors.drivers.storage import backup_files
@@ -32,6 +34,7 @@ from incus_actors.model.transaction import Transaction, joined
 from incus_actors.state.queries import volumes as volume_queries
 from incus_actors.state.queries.instances import InstanceRecord
 from incus_actors.state.transactions import instances as transactions
+from incus_actors.state.transactions.plans import instance_names, snapshots_alone, volume_names
 
 _log = logging.getLogger(__name__)
 
@@ -184,6 +187,22 @@ class InstancePlans:
         record = self._host.record(work.subject_id)
         deleted = transactions.delete(record.id, record.node_id, record.name, record.project_id)
         return joined(leave_behind(self._host, record), replace(deleted, frees=True))
+
+
+async def rename(host: Host, plans: Plans, record: InstanceRecord, name: str) -> None:
+    """Give a stopped instance another name, unless that is somebody's who is still coming, or work on a snapshot goes by the old one. Raises
+    ApiError."""
+    await finish_leftovers(host, plans, record.project_id, name)
+    volume = host.volume_of(record)
+    await host.check_new(replace(volume, name=name))
+    pool_id, type_ = host.pool(volume.pool.name).id, volume_queries.TYPE_NUMBERS[record.type]
+    free = (
+        *instance_names(record.project_id).free(name),
+        *volume_names(pool_id, record.node_id, record.project_id, type_).free(name),
+    )
+    with plans.new("instance.rename", record.id, {NAME: name}) as plan:
+        await plans.begin(plan, transactions.still_here(record.id, record.node_id), snapshots_alone(record.id), *free)
+        await plans.run(plan)
 
 
 async def check_pool(host: Host, storage: ActorRef, record: InstanceRecord) -> None:

@@ -19,7 +19,7 @@ from incus_actors.actors.host import INSTANCES_PATH, STORAGE_PATH, Host, pool_sp
 from incus_actors.actors.instances import disks
 from incus_actors.actors.instances.messages import ActorFor, Start
 from incus_actors.actors.instances.plans import Contents, Fill
-from incus_actors.actors.plans.plans import Beginning, Plans
+from incus_actors.actors.plans.plans import Beginning, Plans, busy
 from incus_actors.actors.runtime.ref import AskError
 from incus_actors.actors.runtime.system import ActorSystem
 from incus_actors.actors.storage.messages import CreateVolume
@@ -67,6 +67,7 @@ from incus_actors.state.queries.instances import InstanceRecord, PoolRecord
 from incus_actors.state.reader import Reader
 from incus_actors.state.transactions import instances as transactions
 from incus_actors.state.transactions.instances import NewInstance
+from incus_actors.state.transactions.plans import instance_names
 
 T = TypeVar("T")
 
@@ -341,7 +342,8 @@ class InstanceCreator:
                 now = [found[profile_id] for profile_id in checked.profile_ids if profile_id in found]
                 room = self._check_room(database, checked, now)  # others may have taken it while the image came
                 _check_same_pool(checked, now)
-            return await self._commit(creation.in_(joined(transactions.create(new), room)))
+            free = instance_names(new.project_id).not_promised(new.name)
+            return await self._commit(creation.in_(joined(transactions.create(new), room), free))
 
         outcome = await until_unchanged(attempt, attempts=None)
         return int(outcome.rows[0][0][0] or 0)
@@ -353,6 +355,7 @@ class InstanceCreator:
             "placement": ForbiddenError("Cluster member is evacuated"),
             "profile": NotFoundError(f"{RECORD}Profile not found"),
             "pool": NotFoundError(no_pool),
+            **busy(),
         }
         try:
             return await self._host.commit(transaction, refusals=refusals, failed=RECORD)

@@ -146,9 +146,11 @@ class InstanceSnapshotService:
         await self._host.check_new_snapshot(self._host.volume_of(record), post.name, known)
         volumes = await attached_snapshots.to_create(self._host, record, post.name)
         with self._plans.new("instance_snapshot.create", details=volumes) as plan:
+            rows = transactions.create(record.id, record.node_id, new)
+            free = plan_transactions.instance_snapshot_names(record.id).not_promised(post.name)
             try:
                 outcome = await self._host.commit(
-                    plan.in_(transactions.create(record.id, record.node_id, new), plan_transactions.alone(record.id)),
+                    plan.in_(rows, plan_transactions.alone(record.id), free),
                     refusals={"moved": NotFoundError("Instance not found"), **busy()},
                     failed=failed,
                 )
@@ -231,7 +233,8 @@ class InstanceSnapshotService:
         found = self._row(record, snapshot)
         await self._host.check_new_snapshot(self._host.volume_of(record), new, [row.name for row in self.rows(record)])
         with self._plans.new("instance_snapshot.rename", found.id, {snapshot_plans.NAME: new}) as plan:
-            await self._plans.begin(plan, transactions.still_there(found.id), plan_transactions.alone(record.id))
+            free = plan_transactions.instance_snapshot_names(record.id).free(new)
+            await self._plans.begin(plan, transactions.still_there(found.id), plan_transactions.alone(record.id), *free)
             await self._run(plan)
         self._tell("instance-snapshot-renamed", record, new, caller, old_name=f"{name}/{snapshot}")
 

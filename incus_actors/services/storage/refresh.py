@@ -24,6 +24,7 @@ from incus_actors.services.storage.volume_tools import NOT_FOUND, VolumeTools
 from incus_actors.state.queries import volumes as queries
 from incus_actors.state.queries.volumes import SnapshotRow, VolumeRow
 from incus_actors.state.transactions import volumes as transactions
+from incus_actors.state.transactions.plans import volume_snapshots_alone
 from incus_actors.state.transactions.volumes import NewSnapshot
 
 
@@ -189,7 +190,8 @@ class VolumeRefreshService:
             if one.name in replaced:
                 await self._snapshots.delete_row(row, one)
         with tools.plans.new("volume.refresh", row.id, {SNAPSHOTS: "/".join(one.name for one in new)}) as plan:
-            await tools.commit(plan.in_(transactions.still_here(row.id, tools.host.member_id())))
+            here = transactions.still_here(row.id, tools.host.member_id())
+            await tools.commit(plan.in_(here, volume_snapshots_alone(row.id)))
             await tools.plans.run(plan, Refresh(bring, together))
         for one in gone:
             if one.name not in replaced:

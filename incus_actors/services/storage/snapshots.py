@@ -34,7 +34,7 @@ from incus_actors.state.queries import volumes as queries
 from incus_actors.state.queries.volumes import SnapshotRow, VolumeRow
 from incus_actors.state.transactions import unchanged
 from incus_actors.state.transactions import volumes as transactions
-from incus_actors.state.transactions.plans import volume_stays
+from incus_actors.state.transactions.plans import volume_snapshot_names, volume_stays
 from incus_actors.state.transactions.volumes import NewSnapshot
 
 PATTERN_CHARACTERS_MAX = 1000  #: what a layout becomes may be hundreds of times as long
@@ -110,7 +110,8 @@ class VolumeSnapshotService:
         with tools.plans.new("volume_snapshot.create") as plan:
             try:
                 transaction = transactions.create_snapshot(row.id, tools.host.member_id(), new)
-                outcome = await commit(tools.host.consensus(), plan.in_(transaction, volume_stays(row.id)))
+                free = volume_snapshot_names(row.id).not_promised(post.name)
+                outcome = await commit(tools.host.consensus(), plan.in_(transaction, volume_stays(row.id), free))
             except DuplicateError:
                 raise ConflictError(f'Snapshot "{post.name}" already in use') from None
             except TransactionConflictError as conflict:
@@ -183,7 +184,8 @@ class VolumeSnapshotService:
             raise ConflictError(f'Snapshot "{new}" already in use')
         await tools.host.check_new_snapshot(tools.spec(row), new, ())
         with tools.plans.new("volume_snapshot.rename", found.id, {NAME: new}) as plan:
-            await tools.commit(plan.in_(transactions.still_here(row.id, tools.host.member_id()), volume_stays(row.id)))
+            here = transactions.still_here(row.id, tools.host.member_id())
+            await tools.commit(plan.in_(here, volume_stays(row.id), *volume_snapshot_names(row.id).free(new)))
             await tools.run(plan)
         tools.lifecycle("storage-volume-snapshot-renamed", row, caller, suffix=f"/snapshots/{new}", old_name=name)
 

@@ -215,7 +215,8 @@ class VolumeService:
 
         async def attempt() -> Outcome:
             room = project_guard.check_volume(tools.host.database(), owner, counted, instead_of=instead_of)
-            return await tools.commit(plan.in_(joined(transactions.create(new), room)))
+            names = plan_transactions.volume_names(new.pool_id, new.node_id, new.project_id, new.type)
+            return await tools.commit(plan.in_(joined(transactions.create(new), room), names.not_promised(new.name)))
 
         outcome = await until_unchanged(attempt)
         row = queries.by_id(tools.host.database(), int(outcome.rows[0][0][0] or 0))
@@ -313,8 +314,10 @@ class VolumeService:
         await tools.host.check_new(replace(tools.spec(row), name=post.name))
         with tools.plans.new("volume.rename", row.id, {NAME: post.name}) as plan:
             with tools.leaving(row):
-                here = transactions.still_here(row.id, tools.host.member_id())
-                await tools.commit(plan.in_(here, plan_transactions.volume_snapshots_alone(row.id)))
+                me, custom = tools.host.member_id(), queries.TYPE_NUMBERS["custom"]
+                free = plan_transactions.volume_names(row.pool_id, me, row.project_id, custom).free(post.name)
+                alone = plan_transactions.volume_snapshots_alone(row.id)
+                await tools.commit(plan.in_(transactions.still_here(row.id, me), alone, *free))
             await tools.run(plan)
         tools.lifecycle("storage-volume-renamed", row, caller, name=post.name, old_name=row.name)
 

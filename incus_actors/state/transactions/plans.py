@@ -64,18 +64,65 @@ def snapshots_alone(instance_id: int) -> Guard:
 
 
 def volume_stays(volume_id: int) -> Guard:
-    """No plan takes the volume from its place: work on one of its snapshots, which goes by that, can begin. Conflict BUSY."""
-    sql = "SELECT COUNT(*) FROM plans WHERE volume_id = ? AND kind IN ('volume.rename', 'volume.delete')"
+    """No plan takes the volume from its place, or brings it snapshots: work on one of those, which goes by names, can begin. Conflict BUSY."""
+    sql = "SELECT COUNT(*) FROM plans WHERE volume_id = ? AND kind <> 'volume.create'"
     return Guard(sql, (volume_id,), ((0,),), BUSY)
 
 
 def volume_snapshots_alone(volume_id: int) -> Guard:
-    """No plan is about a snapshot of the volume: it can get another name. Conflict BUSY."""
+    """No plan is about a snapshot of the volume: it can get another name, or be refreshed. Conflict BUSY."""
     sql = (
         "SELECT COUNT(*) FROM plans WHERE volume_snapshot_id IN"
         " (SELECT id FROM storage_volumes_snapshots WHERE storage_volume_id = ?)"
     )
     return Guard(sql, (volume_id,), ((0,),), BUSY)
+
+
+class Names(msgspec.Struct, frozen=True):
+    """The objects of one `subject` among which each has a name of its own: those that `where` finds in `table`.
+
+    Files get a new name before their row does. Who makes an object of that name meanwhile fails, and his undoing removes them.
+    """
+
+    subject: str
+    table: str
+    where: str
+    key: tuple[Value, ...]
+
+    def not_promised(self, name: str) -> Guard:
+        """No plan gives one of them this name: another one can be made with it. Conflict BUSY."""
+        sql = (
+            f"SELECT COUNT(*) FROM plans JOIN {self.table} o ON o.id = plans.{self.subject}_id"
+            f" WHERE kind = ? AND details = ? AND {self.where}"
+        )
+        details = msgspec.json.encode({"name": name}).decode()
+        return Guard(sql, (f"{self.subject}.rename", details, *self.key), ((0,),), BUSY)
+
+    def free(self, name: str) -> tuple[Guard, Guard]:
+        """Nor has one of them got it: a plan can give it. Conflict BUSY."""
+        sql = f"SELECT COUNT(*) FROM {self.table} o WHERE o.name = ? AND {self.where}"
+        return Guard(sql, (name, *self.key), ((0,),), BUSY), self.not_promised(name)
+
+
+def instance_names(project_id: int) -> Names:
+    """Return those of the instances of a project."""
+    return Names("instance", "instances", "o.project_id = ?", (project_id,))
+
+
+def volume_names(pool_id: int, node_id: int, project_id: int, type_: int) -> Names:
+    """Return those of a project's volumes of one type in a pool of a member."""
+    where = "o.storage_pool_id = ? AND o.node_id = ? AND o.project_id = ? AND o.type = ?"
+    return Names("volume", "storage_volumes", where, (pool_id, node_id, project_id, type_))
+
+
+def instance_snapshot_names(instance_id: int) -> Names:
+    """Return those of the snapshots of an instance."""
+    return Names("instance_snapshot", "instances_snapshots", "o.instance_id = ?", (instance_id,))
+
+
+def volume_snapshot_names(volume_id: int) -> Names:
+    """Return those of the snapshots of a custom volume."""
+    return Names("volume_snapshot", "storage_volumes_snapshots", "o.storage_volume_id = ?", (volume_id,))
 
 
 def begin(new: NewPlan, transaction: Transaction = NOTHING) -> Transaction:

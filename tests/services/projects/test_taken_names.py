@@ -1,0 +1,79 @@
+"""What a tenant found where files go by a name that their row has not yet, or that two rows have."""
+
+from __future__ import annotations
+
+import asyncio
+import shutil
+
+import pytest
+
+from incus_actors.errors import ApiError
+from incus_actors.model.instances import InstanceSnapshotsPost
+from incus_actors.model.volumes import SnapshotsPost, VolumePost, VolumesPost
+from incus_actors.state.queries import plans as plan_queries
+
+from . import test_replaced_volumes as replaced
+from .test_disk_limits import NOTHING, at, root
+from .test_replaced_volumes import held
+
+machine, pytestmark = replaced.machine, replaced.pytestmark
+
+
+async def refused(doing):
+    with pytest.raises(ApiError, match="busy"):
+        async with asyncio.timeout(5):
+            await doing
+
+
+async def test_the_name_that_something_is_being_given_is_nobody_elses(machine, monkeypatch):
+    """The other one failed, and its undoing removed the files of the first."""
+    volumes, instances = machine.volumes, machine.instances
+    await instances.snapshots.create("default", "c1", InstanceSnapshotsPost(name="s"))
+    for step, renaming, making in (
+        (
+            "rename_snapshot",
+            lambda: volumes.snapshots.rename(at("v"), "s", "t"),
+            lambda: volumes.snapshots.create(at("v"), SnapshotsPost(name="t")),
+        ),
+        (
+            "rename_snapshot",
+            lambda: instances.snapshots.rename("default", "c1", "s", "t"),
+            lambda: instances.snapshots.create("default", "c1", InstanceSnapshotsPost(name="t")),
+        ),
+        (
+            "rename_volume",
+            lambda: volumes.life.rename(at("w"), VolumePost(name="x")),
+            lambda: volumes.life.create("local", "default", VolumesPost(name="x", config={"size": "1MiB"})),
+        ),
+        (
+            "rename_volume",
+            lambda: instances.life.rename("default", "c1", "c2"),
+            lambda: machine.create("c2", source=NOTHING, devices=root("1MiB")),
+        ),
+    ):
+        end = await held(monkeypatch, machine.storage, step, renaming())
+        await refused(making())
+        await end()
+
+
+async def test_nor_is_one_given_that_was_taken_since_it_was_looked_at(machine, monkeypatch):
+    life, made = machine.volumes.life, VolumesPost(name="x", config={"size": "1MiB"})
+    renamed = await held(monkeypatch, machine.volumes.tools, "commit", life.rename(at("w"), VolumePost(name="x")))
+    monkeypatch.undo()
+    created = await held(monkeypatch, machine.storage, "create_volume", life.create("local", "default", made))
+    await refused(renamed())
+    await created()
+
+
+async def test_an_instance_is_not_renamed_beside_work_on_its_snapshots(machine, monkeypatch):
+    taking = machine.instances.snapshots.create("default", "c1", InstanceSnapshotsPost(name="s"))
+    end = await held(monkeypatch, machine.storage, "create_snapshot", taking)
+    await refused(machine.instances.life.rename("default", "c1", "c2"))
+    await end()
+
+
+async def test_an_instance_without_its_volume_is_renamed_and_removed(machine):
+    shutil.rmtree(machine.volume("c1"))
+    await machine.instances.life.rename("default", "c1", "c2")
+    await machine.instances.life.delete("default", "c2")
+    assert not plan_queries.plans(machine.database)

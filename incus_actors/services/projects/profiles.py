@@ -25,7 +25,15 @@ from incus_actors.domain.instances import (
     root_pools,
 )
 from incus_actors.domain.names import check_plain
-from incus_actors.errors import BadRequestError, ForbiddenError, MemberError, NotFoundError, refused_change
+from incus_actors.errors import (
+    ApiError,
+    BadRequestError,
+    ConflictError,
+    ForbiddenError,
+    MemberError,
+    NotFoundError,
+    refused_change,
+)
 from incus_actors.model import config_keys
 from incus_actors.model.caller import Caller
 from incus_actors.model.lifecycle import Lifecycle
@@ -146,8 +154,11 @@ class ProfileService:
             layer = ProfileLayer(name, config, devices)
             if _places(row.devices) != _places(devices):
                 guards = (*guards, self._check_root_disk(row, layer))
+            # What such an instance becomes was held against its project's limits with the profile as it was
+            if _counted(row.config, row.devices) != _counted(config, devices):
+                guards = (*guards, transactions.nobody_goes_back(row.id))
             new = transactions.replace_profile(row.id, (owner.id, name), guards, description, config, devices)
-            await commit(self._consensus, joined(new, room, self._disks(row, layer)))
+            await commit(self._consensus, joined(new, room, self._disks(row, layer)), refusals=_restoring())
             if (config, devices) == (row.config, row.devices):
                 return None
             names = row.devices.keys() | devices.keys()
@@ -254,6 +265,16 @@ def editable(profile: Profile) -> object:
 def _places(devices: Devices) -> dict[str, str | None]:
     """Return all that decides about root disks: any device may hide another profile's of that name."""
     return {name: device.get("pool") if is_root_disk(device) else None for name, device in devices.items()}
+
+
+def _counted(config: Mapping[str, str], devices: Devices) -> object:
+    """Return all of a profile that the limits of projects count, or that may hide it."""
+    keys = {key: value for key, value in config.items() if key.startswith(("limits.", "user.actors."))}
+    return keys, {name: is_root_disk(device) and device for name, device in devices.items()}
+
+
+def _restoring() -> dict[str, ApiError]:
+    return {"restore": ConflictError("An instance with this profile is going back to a snapshot, try again")}
 
 
 def _shown(row: ProfileRow) -> Profile:

@@ -92,6 +92,20 @@ def users_guard(profile_id: int, instance_ids: Sequence[int]) -> Guard:
     return Guard(USERS_SQL, (profile_id,), tuple((one,) for one in instance_ids), "changed")
 
 
+def nobody_goes_back(profile_id: int) -> Guard:
+    """Return a guard labelled "restore" that holds while no instance with the profile is going back to a snapshot."""
+    sql = (
+        "SELECT COUNT(*) FROM plans p JOIN instances_profiles u ON u.instance_id = p.instance_id"
+        " WHERE p.kind = 'instance.restore' AND u.profile_id = ?"
+    )
+    return Guard(sql, (profile_id,), ((0,),), "restore")
+
+
+def _called(profile_id: int, key: tuple[int, str], label: str) -> Guard:
+    """A name that was looked up may be another profile's by the time that the change is applied."""
+    return Guard("SELECT id FROM profiles WHERE project_id = ? AND name = ?", key, ((profile_id,),), label)
+
+
 def replace_profile(
     profile_id: int,
     key: tuple[int, str],
@@ -108,7 +122,7 @@ def replace_profile(
             Statement("DELETE FROM profiles_devices WHERE profile_id = ?", (profile_id,)),
             *_contents(*key, config, devices),
         ),
-        guards=guards,
+        guards=(_called(profile_id, key, "changed"), *guards),
         topics=("profiles", "instances"),
     )
 
@@ -119,7 +133,7 @@ def rename_profile(profile_id: int, project_id: int, old: str, new: str) -> Tran
     return Transaction(
         statements=(Statement("UPDATE profiles SET name = ? WHERE id = ?", (new, profile_id)),),
         guards=(
-            Guard(count, (project_id, old), ((1,),), "gone"),
+            _called(profile_id, (project_id, old), "gone"),
             Guard(count, (project_id, new), ((0,),), "exists"),
         ),
         topics=("profiles", "instances"),

@@ -7,13 +7,19 @@ import asyncio
 import os
 
 import pytest
-from instance_kit import Machine, ignore, machines
+from instance_kit import Machine, ignore, machines, until
 from msgspec.structs import replace
 
 from incus_actors.drivers.base import DriverError
-from incus_actors.errors import MemberError
-from incus_actors.model.instances import InstancePatch, InstanceSource, InstancesPost, InstanceStatePut
-from incus_actors.model.resources import ProfilePut
+from incus_actors.errors import ConflictError, MemberError
+from incus_actors.model.instances import (
+    InstancePatch,
+    InstanceSnapshotsPost,
+    InstanceSource,
+    InstancesPost,
+    InstanceStatePut,
+)
+from incus_actors.model.resources import NamePost, ProfilePut, ProfilesPost
 from incus_actors.services.projects.profile_followers import ProfileFollowers
 from incus_actors.services.projects.profiles import ProfileService
 from incus_actors.tasks import spawn
@@ -153,3 +159,37 @@ async def test_root_disks_have_the_size_that_their_profile_says(two, monkeypatch
     monkeypatch.undo()
     await two[1].instances.life.change_state("default", "c2", InstanceStatePut(action="restart", force=True))
     creator.check("default", replace(one, name="c4"))  # there was room by now
+
+
+async def test_what_is_meant_for_a_profile_goes_into_no_other_that_gets_its_name(two, monkeypatch):
+    """Nobody had the one, so no limit was asked; an instance had the other."""
+    profiles, consensus = service(two[0]), two[0].server.consensus
+    for name in ("p", "used"):
+        await profiles.create("default", ProfilesPost(name=name))
+    propose = consensus.propose
+
+    async def late(transaction, **rest):
+        monkeypatch.undo()
+        await profiles.rename("default", "p", NamePost(name="q"))
+        await profiles.rename("default", "used", NamePost(name="p"))
+        outcome = await propose(transaction, **rest)
+        assert profiles.get("default", "p").config == {}
+        return outcome
+
+    monkeypatch.setattr(consensus, "propose", late)
+    await profiles.update("default", "p", ProfilePut(config={"limits.memory": "100GiB"}))
+
+
+async def test_limits_of_a_profile_stay_while_an_instance_goes_back(two):
+    """Its own limit hid the profile's when that was raised, and went with the restore."""
+    machine, profiles = two[0], service(two[0])
+    await machine.instances.snapshots.create("default", "c1", InstanceSnapshotsPost(name="s"))
+    stopping = machine.driver.hold["kill"] = asyncio.Event()
+    restore = spawn(machine.instances.snapshots.restore("default", "c1", "s"), name="restore")
+    await until(lambda: "kill c1" in machine.driver.calls)
+    more = ProfilePut(config={"limits.memory": "100GiB"})
+    with pytest.raises(ConflictError, match="going back to a snapshot"):
+        await profiles.update("default", "default", more, patch=True)
+    stopping.set()
+    await restore
+    await profiles.update("default", "default", more, patch=True)

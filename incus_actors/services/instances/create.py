@@ -66,6 +66,7 @@ from incus_actors.state.queries.images import ImageRecord
 from incus_actors.state.queries.instances import InstanceRecord, PoolRecord
 from incus_actors.state.reader import Reader
 from incus_actors.state.transactions import instances as transactions
+from incus_actors.state.transactions.images import touch
 from incus_actors.state.transactions.instances import NewInstance
 from incus_actors.state.transactions.plans import instance_names
 
@@ -262,8 +263,9 @@ class InstanceCreator:
         self, checked: CheckedRequest, image: ImageRecord, report: Report, caller: Caller | None
     ) -> None:
         check_image(image, type_of(checked.post))
-        origin = Origin(number_of(image.image.architecture), image.image.fingerprint, dict(image.image.properties))
         fingerprint = image.image.fingerprint
+        used = touch(image.id, self._host.now())
+        origin = Origin(number_of(image.image.architecture), fingerprint, dict(image.image.properties), used=used)
         with self._host.pins.hold(fingerprint):
             files = await self._images.local_files(fingerprint, report)
 
@@ -271,7 +273,6 @@ class InstanceCreator:
                 report(STAGE, progress.percent, progress.speed_bytes, progress_text("Unpacking image", progress))
 
             await self.make(checked, origin, Contents(files, unpacked), report, caller)
-        await self._images.touch(image.id)
 
     async def _empty(self, _record: InstanceRecord, volume: VolumeSpec) -> None:
         await self._system.ref(STORAGE_PATH).ask(CreateVolume(volume), deadline_s=WORK_S)
@@ -299,7 +300,7 @@ class InstanceCreator:
         instance_id = 0
         try:
             with self._plans.new("instance.create") as creation:
-                instance_id = await self._insert(checked, plan.new, creation)
+                instance_id = await self._insert(checked, plan.new, origin.used, creation)
                 if checked.post.start:  # its helpers load while its files are made
                     nics = any(device.get("type") == "nic" for device in plan.spec.devices.values())
                     around = self._host.volume_path(volume).parent
@@ -335,7 +336,7 @@ class InstanceCreator:
             name=record.name,
         )
 
-    async def _insert(self, checked: CheckedRequest, new: NewInstance, creation: Beginning) -> int:
+    async def _insert(self, checked: CheckedRequest, new: NewInstance, used: Transaction, creation: Beginning) -> int:
         async def attempt() -> Outcome:
             with self._host.database().snapshot() as database:
                 found = queries.profile_layers(database, checked.profile_ids)
@@ -343,7 +344,7 @@ class InstanceCreator:
                 room = self._check_room(database, checked, now)  # others may have taken it while the image came
                 _check_same_pool(checked, now)
             free = instance_names(new.project_id).not_promised(new.name)
-            return await self._commit(creation.in_(joined(transactions.create(new), room), free))
+            return await self._commit(creation.in_(joined(transactions.create(new), used, room), free))
 
         outcome = await until_unchanged(attempt, attempts=None)
         return int(outcome.rows[0][0][0] or 0)

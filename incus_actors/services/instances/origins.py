@@ -14,17 +14,20 @@ from msgspec import Struct, field
 from incus_actors.domain import instances as rules
 from incus_actors.domain.instance_config import is_true
 from incus_actors.drivers.idmap import default_idmap
+from incus_actors.model.transaction import NOTHING, Transaction
 
 
 class Origin(Struct, frozen=True):
     """What a new instance is made of, as its rows tell: `architecture` by number, the `fingerprint` of its image and what that
-    says, and the `trigger` of the templates that its first start fills in. `volatile`: what is known better than made up."""
+    says, and the `trigger` of the templates that its first start fills in. `volatile`: what is known better than made up.
+    `used`: notes that its image was used, and is committed with its rows."""
 
     architecture: int
     fingerprint: str
     properties: Mapping[str, str] = field(default_factory=dict)
     trigger: str = "create"
     volatile: Mapping[str, str] = field(default_factory=dict)
+    used: Transaction = NOTHING
 
 
 def first_config(

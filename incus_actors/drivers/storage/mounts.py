@@ -78,12 +78,8 @@ def holding(path: Path) -> Mount | None:
 
 def over(path: Path) -> Mount | None:
     """Do the same for a path without links, which is not asked itself: what has it may not answer."""
-    best: Mount | None = None
-    for mount in mounts():
-        inside = path == mount.point or mount.point in path.parents
-        if inside and (best is None or len(mount.point.parts) >= len(best.point.parts)):
-            best = mount
-    return best
+    topmost = {mount.point: mount for mount in mounts()}
+    return next((topmost[point] for point in (path, *path.parents) if point in topmost), None)
 
 
 async def mount(source: str, target: Path, *arguments: str) -> None:

@@ -22,9 +22,11 @@ from incus_actors.drivers.storage.specs import PoolSpec, Usage
 from incus_actors.errors import ApiError, MemberError
 from incus_actors.identity import Identity
 from incus_actors.model.phases import Phase
+from incus_actors.model.transaction import Transaction
 from incus_actors.services.cluster.absence import peer_failed
 from incus_actors.services.cluster.member_wait import MemberWait
 from incus_actors.state.database import Database
+from incus_actors.state.queries import plans
 from incus_actors.state.queries import storage as queries
 from incus_actors.state.queries.cluster import member_address
 from incus_actors.state.queries.storage import PoolRow
@@ -129,8 +131,13 @@ class PoolKeeper:
             self._unsubscribe = None
 
     def _applied(self, _index: int, topics: frozenset[str]) -> None:
-        if "storage" in topics and (self._marked() or self._changed()):
+        if "storage" in topics and (any(not self._is_new_and_alone(row) for row in self._marked()) or self._changed()):
             spawn(self._catch_up(), name="pools")
+
+    def _is_new_and_alone(self, row: PoolRow) -> bool:
+        """Return whether nobody else waits to hear of our share: then its plan makes it, and records that with its own end."""
+        alone = not self._identity.clustered and row.members == {self._identity.member_id: Phase.CREATING}
+        return alone and plans.about(self._database, "storage_pool", row.id) is not None
 
     def _changed(self) -> list[PoolRow]:
         """Return the pools whose config isn't what the machine has; the first look only takes note."""
@@ -214,6 +221,12 @@ class PoolKeeper:
         return self._state(row) is Phase.CREATED and (row.state is Phase.CREATED or others_to_come)
 
     async def _make_now(self, row: PoolRow) -> None:
+        record = await self._create(row)
+        if record is not None and not await commit_if_current(self._consensus, record):
+            _log.info("storage pool %s is not wanted any more", row.name)  # its mark says what to do about it
+
+    async def _create(self, row: PoolRow) -> Transaction | None:
+        """Make our share on the machine; return what says so, None if the rows do already. Raises ApiError."""
         member_id = self._identity.member_id
         made = await self._backend.create(self._spec(row))
         own = row.local.get(member_id, {})
@@ -227,9 +240,7 @@ class PoolKeeper:
             hidden = {MADE: "true", **{f"{GIVEN}{key}": value for key, value in visible(own).items()}}
         local = dict(sorted({**local, **hidden}.items()))
         done = self._state(row) is Phase.CREATED and row.state is Phase.CREATED
-        made_here = transactions.pool_made(row.id, row.name, {member_id: local})
-        if (not done or local != own) and not await commit_if_current(self._consensus, made_here):
-            _log.info("storage pool %s is not wanted any more", row.name)  # its mark says what to do about it
+        return None if done and local == own else transactions.pool_made(row.id, row.name, {member_id: local})
 
     async def _undo(self, row: PoolRow) -> None:
         """Take our share back: the second phase failed elsewhere. Raises ApiError with the driver's reason."""
@@ -293,13 +304,18 @@ class PoolKeeper:
             Kind(DELETE, (Step("shares", self._removed_everywhere),), resumes=True, leads=True),
         )
 
-    async def _made_everywhere(self, work: Work) -> None:
+    async def _made_everywhere(self, work: Work) -> Transaction | None:
         """Return once every member has its share. Raises MemberError with the first reason why not."""
         pool_id = work.subject_id
-        row = self._current(pool_id)
+        async with self._working:
+            row = self._current(pool_id)
+            if row is not None and self._is_new_and_alone(row):
+                self._check_source(row)
+                return await self._create(row)
         if row is not None:
             await self.make(row)
         await self._until(pool_id, Phase.CREATED)
+        return None
 
     async def _undone_everywhere(self, work: Work) -> None:
         """Have every member take its share back, ours at once; return when all that answer in time have.

@@ -51,8 +51,8 @@ def pending_migrations(current: int, now: str = "", *, upto: int = SCHEMA_VERSIO
         statements += (Statement(sql) for sql in captured)
         record = "INSERT INTO schema (id, version, updated_at) VALUES (?, ?, ?)"
         statements.append(Statement(record, (version, version, now)))
-    if current == 0:  # there is no row for a trigger to see, and each ALTER TABLE reads them all again
-        statements.sort(key=lambda one: one.sql.startswith("CREATE TRIGGER"))
+    if current == 0:  # there is no row for them to see, and each ALTER TABLE reads them all again
+        statements.sort(key=lambda one: one.sql.startswith(("CREATE TRIGGER", "CREATE INDEX", "CREATE UNIQUE")))
     return [Transaction(statements=tuple(statements), guards=(guard,), topics=("schema",), schema=True)]
 
 

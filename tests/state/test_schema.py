@@ -79,8 +79,8 @@ def test_what_is_proposed_is_what_the_migrations_do():
     [transaction] = schema.pending_migrations(0)
     proposed = [statement.sql for statement in transaction.statements if not statement.parameters]
     captured = [sql for version in capture.capture() for sql in version]
-    triggers_last = sorted(captured, key=lambda sql: sql.startswith("CREATE TRIGGER"))
-    assert proposed == triggers_last, "run tools/capture_migrations.py"
+    tables_first = sorted(captured, key=lambda sql: sql.startswith(("CREATE TRIGGER", "CREATE INDEX", "CREATE UNIQUE")))
+    assert proposed == tables_first, "run tools/capture_migrations.py"
 
 
 def test_proposing_needs_no_sqlite_utils():

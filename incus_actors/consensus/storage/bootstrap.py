@@ -133,10 +133,18 @@ def _refuse_used(directory: Path) -> None:
         raise NotEmptyError(f"There is a state file in {directory}, but no log: this member has lost its log")
 
 
-def replace_database(
+def build_replacement(
     directory: Path, *, cluster_id: bytes, epoch: int, member_id: MemberId, configuration: Configuration
 ) -> Path:
-    """Put a joiner's database in the place of this (stopped) one; return where the old one was moved.
+    """Create a joiner's database beside this one, which may still be in use; return it, for `replace_database`. Raises as `create_joiner`."""
+    building = directory.with_name(directory.name + ".tmp")
+    shutil.rmtree(building, ignore_errors=True)
+    create_joiner(building, cluster_id=cluster_id, epoch=epoch, member_id=member_id, configuration=configuration)
+    return building
+
+
+def replace_database(directory: Path, building: Path) -> Path:
+    """Put what `build_replacement` made in the place of this (stopped) database; return where the old one was moved.
 
     A crash at any point leaves the old database or the new one: the rename to `<directory>.new` decides, and
     `finish_replacement` completes it. Files that are not the log's or the state's are copied over. Raises
@@ -145,9 +153,6 @@ def replace_database(
     finish_replacement(directory)
     descriptor = lock(directory)
     try:
-        building = directory.with_name(directory.name + ".tmp")
-        shutil.rmtree(building, ignore_errors=True)
-        create_joiner(building, cluster_id=cluster_id, epoch=epoch, member_id=member_id, configuration=configuration)
         for path in directory.iterdir():
             if path.is_file() and not _is_ours(path.name):
                 shutil.copy2(path, building / path.name)

@@ -23,7 +23,7 @@ import msgspec
 from incus_actors.consensus.api import Consensus
 from incus_actors.consensus.commit import commit
 from incus_actors.consensus.core.members.configuration import decode_configuration
-from incus_actors.consensus.storage.bootstrap import replace_database
+from incus_actors.consensus.storage.bootstrap import build_replacement, replace_database
 from incus_actors.domain.members import MemberState
 from incus_actors.errors import (
     ApiError,
@@ -210,25 +210,29 @@ class JoinService:
     async def _switch(self, answer: AcceptAnswer) -> None:
         """Exchange the database for an empty one that knows the cluster, and put the cluster certificate in place."""
         configuration = decode_configuration(answer.configuration.encode())
+        database = self._directory / "database"
 
         def begin() -> None:
             self._journal.write("switching", answer.member_id)
             pair = answer.cluster_certificate, answer.cluster_certificate_key
             certificates.write_pair(self._directory, certificates.CLUSTER, *pair)
 
-        def exchange() -> None:
-            begun.result()
-            replace_database(
-                self._directory / "database",
+        def build() -> Path:
+            return build_replacement(
+                database,
                 cluster_id=uuid.UUID(answer.cluster_id).bytes,
                 epoch=answer.epoch,
                 member_id=answer.member_id,
                 configuration=configuration,
             )
 
-        # While consensus stops. The end of the block waits for it, so that nothing is undone before it is done.
-        with ThreadPoolExecutor(1) as beside:
-            begun = beside.submit(begin)
+        def exchange() -> None:
+            begun.result()
+            replace_database(database, built.result())
+
+        # While consensus stops. The end of the block waits for both, so that nothing is undone before it is done.
+        with ThreadPoolExecutor(2) as beside:
+            begun, built = beside.submit(begin), beside.submit(build)
             await self._hooks.restart_consensus(exchange)
 
     async def _catch_up(self, member_id: int) -> None:

@@ -64,7 +64,8 @@ class JoinJournal(Struct, frozen=True):
     def put_back(self) -> None:
         """Put the old database in place again (the consensus runtime is stopped), from wherever the replacement or
         an earlier `put_back` was interrupted."""
-        shutil.rmtree(self._database.with_name("database.new"), ignore_errors=True)
+        for unused in ("database.tmp", "database.new"):
+            shutil.rmtree(self._database.with_name(unused), ignore_errors=True)
         asides = self._asides()
         if asides:
             failed = self._database.with_name("database.failed-join")

@@ -213,13 +213,14 @@ def _exchange(directory: Path, answer: AcceptAnswer) -> None:
     database = directory / "database"
     JoinJournal(directory).write("rejoining", answer.member_id)
     database.mkdir(mode=0o700, exist_ok=True)
-    aside = bootstrap.replace_database(
+    built = bootstrap.build_replacement(
         database,
         cluster_id=uuid.UUID(answer.cluster_id).bytes,
         epoch=answer.epoch,
         member_id=answer.member_id,
         configuration=decode_configuration(answer.configuration.encode()),
     )
+    aside = bootstrap.replace_database(database, built)
     aside.rename(directory / aside.name.replace("database.old-", DAMAGED))
     for old in _damaged(directory)[:-KEPT]:
         shutil.rmtree(old)

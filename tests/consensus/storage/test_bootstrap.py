@@ -6,10 +6,10 @@ from pathlib import Path
 
 import pytest
 
-from incus_actors.consensus.core.types import Configuration, Member, Role
 from incus_actors.consensus.storage import log_format as fmt
 from incus_actors.consensus.storage.bootstrap import (
     NotEmptyError,
+    build_replacement,
     create_joiner,
     create_standalone,
     exists,
@@ -35,7 +35,8 @@ def test_a_joiner_knows_the_cluster_and_is_no_voter(tmp_path: Path) -> None:
 
 
 def replace(directory: Path) -> Path:
-    return replace_database(directory, cluster_id=b"c" * 16, epoch=1, member_id=4, configuration=OTHERS)
+    built = build_replacement(directory, cluster_id=b"c" * 16, epoch=1, member_id=4, configuration=OTHERS)
+    return replace_database(directory, built)
 
 
 def member_of(directory: Path) -> int:
@@ -106,6 +107,5 @@ def test_a_joiner_keeps_its_ballast(tmp_path: Path) -> None:
     directory = tmp_path / "database"
     create_standalone(directory, address="here")
     (directory / "ballast").write_bytes(b"room")
-    known = Configuration((Member(1, "one", Role.VOTER),))
-    aside = replace_database(directory, cluster_id=bytes(16), epoch=1, member_id=2, configuration=known)
+    aside = replace(directory)
     assert (directory / "ballast").samefile(aside / "ballast")

@@ -22,13 +22,14 @@ def directory(tmp_path: Path) -> Path:
 
 
 def replace(directory: Path) -> None:
-    bootstrap.replace_database(
+    built = bootstrap.build_replacement(
         directory / "database",
         cluster_id=CLUSTER,
         epoch=1,
         member_id=2,
         configuration=Configuration((Member(1, "a"),)),
     )
+    bootstrap.replace_database(directory / "database", built)
 
 
 def member_of_log(directory: Path) -> int:

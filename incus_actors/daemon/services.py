@@ -223,6 +223,7 @@ def _instances(
         shared.actors,
         cluster.members,
         identity=shared.identity,
+        kept=shared.kept,
         fetch=lazy.built(MemberVolumes, shared.forwarder),
         remotes=shared.remote_images,
         rng=random.SystemRandom(),

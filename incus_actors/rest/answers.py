@@ -35,9 +35,9 @@ class Answers:
 
     @contextlib.asynccontextmanager
     async def turn(self, request: web.Request, spec: RouteSpec, requestor: Caller) -> AsyncIterator[None]:
-        """Make an answer in the block, a list when it is its turn. Raises ConnectionResetError if who asked has gone by then."""
+        """Make a tenant's answer in the block, a list when it is its turn. Raises ConnectionResetError if who asked has gone by then."""
         is_list = spec.collection or spec.path.endswith("/snapshots") or recursion(request)
-        if not (requestor.limited and request.method == hdrs.METH_GET and is_list):
+        if not (request.method == hdrs.METH_GET and is_list):
             yield
             return
         # Those that other members ask for have their own turns: two members' lists must not wait for each other.

@@ -7,6 +7,7 @@ must never let an exception reach aiohttp, nor an untrusted caller reach consens
 from __future__ import annotations
 
 import asyncio
+import contextlib
 import logging
 import socket
 import time
@@ -58,6 +59,8 @@ FALLBACK_AGAIN_S = 0.05  #: ... and this long while we know that nobody leads
 INDEX_HEADER = "X-Incus-Actors-Applied-Index"
 AGE_HEADER = "X-Incus-Actors-Age-Ms"
 STALE_HEADER = "X-Incus-Actors-Stale"
+
+_AT_ONCE = contextlib.nullcontext()
 
 BaseHandler = Callable[[web.BaseRequest], Awaitable[web.StreamResponse]]
 
@@ -307,7 +310,7 @@ def endpoint(spec: RouteSpec, freshness: Freshness, answers: Answers) -> Handler
             gateway.operations.check_room(requestor)
             if spec.project_scoped and spec.grows:
                 check_database_room(gateway.database, project_of(request), changes=request.method != hdrs.METH_POST)
-        async with answers.turn(request, spec, requestor):
+        async with answers.turn(request, spec, requestor) if requestor.limited else _AT_ONCE:
             await take_turn(request)
             response = await _answer(request, spec, gateway, requestor)
         if headers and not response.prepared:

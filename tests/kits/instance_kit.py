@@ -154,6 +154,7 @@ class Machine:
             server.actors,
             self.members,
             identity=server.identity,
+            kept=self.host.database(),
             fetch=MachineVolumes(self),
             remotes=self.remotes,
             rng=random.Random(7),

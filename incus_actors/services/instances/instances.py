@@ -101,10 +101,8 @@ class Members(Protocol):
 class InstanceService:
     """`project` in every method is the one that the request names."""
 
-    def __init__(self, host: Host, system: ActorSystem, members: Members) -> None:
-        self._host = host
-        self._system = system
-        self._members = members
+    def __init__(self, host: Host, system: ActorSystem, members: Members, kept: Reader) -> None:
+        self._host, self._system, self._members, self._kept = host, system, members, kept
 
     # --- reading --------------------------------------------------------------------------------------------
 
@@ -117,7 +115,7 @@ class InstanceService:
     ) -> list[Instance]:
         """Return the instances of these projects (None: all) with their present status from every member; with `full`, InstanceFull.
         Other members that don't answer within a second have status Error (B.8). `turn` is awaited between the portions of a long list."""
-        if not has_instances(self._host.database()):
+        if not has_instances(self._kept):
             return []
         with self._host.database().snapshot() as snapshot:
             records, snapshots = list[InstanceRecord](), dict[int, list[InstanceSnapshotRow]]()

@@ -22,6 +22,7 @@ from incus_actors.services.instances.snapshots import InstanceSnapshotService
 from incus_actors.services.storage.backup_store import BackupStore
 from incus_actors.services.storage.streams import VolumeFetcher, VolumeSender
 from incus_actors.services.storage.volume_tools import VolumeTools
+from incus_actors.state.reader import Reader
 
 with lazy.imports():
     from incus_actors.drivers.images.sources import RemoteImages
@@ -79,16 +80,17 @@ def build(
     members: Members,
     *,
     identity: Identity,
+    kept: Reader,
     fetch: VolumeFetcher,
     remotes: RemoteImages | None = None,
     rng: random.Random | None = None,
     algorithm: Callable[[], str] = lambda: "gzip",
 ) -> tuple[InstanceUseCases, ImageService]:
-    """Return the services of instances and images of one daemon; `fetch` opens volumes of other members, `algorithm` is the
-    server's `backups.compression_algorithm`."""
+    """Return the services of instances and images of one daemon; `kept` remembers answers between two changes, `fetch` opens volumes of
+    other members, `algorithm` is the server's `backups.compression_algorithm`."""
     pulls = lazy.built(RemoteImageService, host, system, remotes or RemoteImages(Web()))
     images = lazy.built(_images, host, system, members, pulls)
-    life = lazy.built(InstanceService, host, system, members)
+    life = lazy.built(InstanceService, host, system, members, kept)
     placer = InstancePlacer(host, system, members, clustered=lambda: identity.clustered)
     creator = lazy.built(
         InstanceCreator, host, system, images, pulls, placer, rng=rng if rng is not None else random.SystemRandom()

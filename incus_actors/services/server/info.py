@@ -10,7 +10,7 @@ import asyncio
 import os
 import platform
 import time
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Mapping, Sequence
 from functools import cache
 from pathlib import Path
 from typing import Any, Final, Protocol
@@ -115,6 +115,7 @@ class ServerInfoService:
         self._storage_drivers = storage_drivers
         self._firewall = firewall
         self._pair: tuple[bool, int, KeyPair] | None = None
+        self._shown: tuple[object, Environment] | None = None  #: the last one, behind all that it was made of
         self._resources: tuple[float, dict[str, Any]] | None = None
         self._reading = asyncio.Lock()
 
@@ -171,10 +172,17 @@ class ServerInfoService:
         return pair
 
     def _environment(self, project: str, addresses: list[str]) -> Environment:
+        """Every command of a client asks first for this, and it hardly ever changes."""
+        given = project, addresses, self.certificate(), self._instance_driver(), drivers(self._database)
+        key = given, self._identity.clustered, self._identity.server_name
+        if self._shown is None or self._shown[0] != key:
+            self._shown = key, self._made_of(*given)
+        return self._shown[1]
+
+    def _made_of(
+        self, project: str, addresses: list[str], pair: KeyPair, driver: Driver, used: Sequence[str]
+    ) -> Environment:
         facts = system_facts()
-        pair = self.certificate()
-        driver = self._instance_driver()
-        used = drivers(self._database)
         return Environment(
             addresses=addresses,
             architectures=list(facts.architectures),

@@ -18,6 +18,9 @@ _ACCEPTED: Final = (0, VANISHED)
 _DAY_S: Final = 24 * 3600.0
 #: With everything that a file can have, and changes of less than a second noticed.
 _WHOLE: Final = ("--numeric-ids", "--sparse", "--modify-window=-1", "--delete", *commands.no_mounts(), *SILENCE)
+#: Both ends read all that has the same size: files with one time, as of a package or a build, may have changed places. It changes what
+#: the two say to each other, so both must know.
+_SUMS: Final = ("--checksum",)
 #: rsync wants a remote shell to talk through. Ours joins it with the standard input and output that it was started with, and ends as
 #: soon as the other side has said all: rsync waits for that.
 _KEEP: Final = ("sh", "-c", 'exec "$@" 3<&0 4>&1 </dev/null >/dev/null', "rsync")
@@ -40,7 +43,7 @@ class Wire(Protocol):
 async def renew(source: Path, target: Path) -> None:
     """Make one directory of this machine what another one is. Raises DriverError."""
     within = commands.Within(live=(source,), writes=(target,))
-    await _run("rsync", "-aHAX", *_WHOLE, f"{source}/", f"{target}/", within=within)
+    await _run("rsync", "-aHAX", *_WHOLE, *_SUMS, f"{source}/", f"{target}/", within=within)
 
 
 async def _run(*argv: str, within: commands.Within) -> None:
@@ -51,18 +54,18 @@ async def _run(*argv: str, within: commands.Within) -> None:
             raise
 
 
-async def send(source: Path, wire: Wire, *, whole: bool) -> None:
+async def send(source: Path, wire: Wire, *, whole: bool, sums: bool = False) -> None:
     """Let a directory at the other end become what `source` is. `whole`: that is one of ours, so hard links and ACLs go along;
-    a real Incus takes neither. Raises DriverError, ConnectionError."""
+    a real Incus takes neither. `sums`: both have agreed to compare contents. Raises DriverError, ConnectionError."""
     options = (
         ("-aHAX", *_WHOLE) if whole else ("-ar", "--devices", "--numeric-ids", "--partial", "--sparse", "--xattrs")
     )
     plain = () if whole else (*SILENCE, "--delete")
-    command = (*_KEEP, "rsync", *options, *plain, f"{source}/", "there:/", "-e", _SHELL)
+    command = (*_KEEP, "rsync", *options, *plain, *(_SUMS if sums else ()), f"{source}/", "there:/", "-e", _SHELL)
     await _converse(wire, *command, within=commands.Within(live=(source,)))
 
 
-async def receive(target: Path, wire: Wire, *, whole: bool) -> None:
+async def receive(target: Path, wire: Wire, *, whole: bool, sums: bool = False) -> None:
     """Let `target` become what a directory at the other end is, which `send`s it or is sent by a real Incus. Raises DriverError,
     ConnectionError."""
     flags = "-lHogDtpAXre.iLsfx" if whole else "-vlogDtpre.iLsfx"
@@ -70,7 +73,7 @@ async def receive(target: Path, wire: Wire, *, whole: bool) -> None:
         _WHOLE if whole else ("--numeric-ids", "--devices", "--partial", "--sparse", "--modify-window=-1", "--xattrs")
     )
     plain = () if whole else (*SILENCE, "--delete")
-    command = ("rsync", "--server", flags, *options, *plain, ".", f"{target}/")
+    command = ("rsync", "--server", flags, *options, *plain, *(_SUMS if sums else ()), ".", f"{target}/")
     await _converse(wire, *command, within=commands.Within(writes=(target,)))
 
 

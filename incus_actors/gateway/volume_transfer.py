@@ -19,7 +19,7 @@ from incus_actors.errors import MemberError, MemberUnreachableError
 from incus_actors.gateway.forwarding import NOT_READY
 from incus_actors.gateway.wires import WebSocketWire
 from incus_actors.memory import streaming
-from incus_actors.services.storage.streams import StreamRequest
+from incus_actors.services.storage.streams import SUMS, StreamRequest
 
 if TYPE_CHECKING:
     from incus_actors.gateway.forwarding import Forwarder
@@ -66,7 +66,8 @@ class MemberVolumes:
 
     def wire(self, member_id: int, volume_id: int, snapshot: str) -> AbstractAsyncContextManager[Wire]:
         """See VolumeFetcher. Raises MemberError."""
-        return self._wire(member_id, f"{WIRE_PATH.format(id=volume_id)}?{urlencode({'snapshot': snapshot})}")
+        query = urlencode({"snapshot": snapshot, "forms": SUMS})
+        return self._wire(member_id, f"{WIRE_PATH.format(id=volume_id)}?{query}")
 
     def socket(self, member_id: int, name: str) -> AbstractAsyncContextManager[Wire]:
         """Open a socket that another member offers: an OpenSocket. Raises MemberError."""

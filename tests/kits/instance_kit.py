@@ -114,7 +114,9 @@ class MachineVolumes:
     async def wire(self, member_id: int, volume_id: int, snapshot: str) -> AsyncIterator[QueueWire]:
         other = next(m for m in self.machine.everybody if m.server.consensus.member_id == member_id)
         ours, theirs = QueueWire.pair()
-        sending = spawn(other.volumes.files.send(volume_id, snapshot, theirs), name="rsync of another member")
+        sending = spawn(
+            other.volumes.files.send(volume_id, snapshot, theirs, sums=True), name="rsync of another member"
+        )
         try:
             yield ours
             await sending

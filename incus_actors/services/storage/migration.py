@@ -35,7 +35,7 @@ from incus_actors.model.caller import Caller
 from incus_actors.model.migration import WHOLE, Header, OfferedSnapshot, Outcome, refusal
 from incus_actors.services.storage import refresh as refreshes
 from incus_actors.services.storage.refresh import CountingWire, receive
-from incus_actors.services.storage.streams import StreamRequest, VolumeSender
+from incus_actors.services.storage.streams import SUMS, StreamRequest, VolumeSender
 from incus_actors.state.queries.volumes import VolumeRow
 
 T = TypeVar("T")
@@ -104,7 +104,7 @@ class VolumeMigrator:
 
     def _offer(self, parcel: Parcel) -> Header:
         forms = self._host.storage[parcel.row.driver].stream_formats
-        return replace(parcel.header, ours=(WHOLE, *forms))
+        return replace(parcel.header, ours=(WHOLE, SUMS, *forms))
 
     async def _agree(self, parcel: Parcel, files: Wire) -> None:
         """Send the index, as Incus does, and hear what becomes of it."""
@@ -121,7 +121,7 @@ class VolumeMigrator:
         if not set(names) <= set(offered):
             raise BadRequestError("The target asks for snapshots that were not offered")
         form = wanted.ours[0] if wanted.ours else ""
-        if form not in ("", WHOLE):
+        if form not in ("", WHOLE, SUMS):
             check_same(self._host, parcel.row, parcel.snapshot)
             request = StreamRequest(parcel.row.id, (form,), volume_only=not offered, snapshot=parcel.snapshot)
             async with aclosing(self._sender.open(request)) as chunks:
@@ -135,7 +135,7 @@ class VolumeMigrator:
         for name in (*names, parcel.snapshot):
             with reading(self._host, parcel.row, name):
                 async with held(self._host, volume, name), driver.readable(volume, name) as path:
-                    await rsync.send(path, files, whole=form == WHOLE)
+                    await rsync.send(path, files, whole=bool(form), sums=form == SUMS)
 
     # --- taking in ------------------------------------------------------------------------------------------
 
@@ -194,7 +194,8 @@ class Arrival(Struct):
             ours = self.host.storage[driver].stream_formats
             safe = [form for form in self.offer.ours if form in (TAR, RAW) or not self.limited]
             whole = refresh or len(self.wanted) < len(self.offer.snapshots)
-            self.form = WHOLE if whole else choose_form(content, ours, safe)
+            by_rsync = SUMS if SUMS in self.offer.ours else WHOLE
+            self.form = by_rsync if whole else choose_form(content, ours, safe)
         named = (self.form,) if self.form else ()
         answer = Header(snapshots=self.wanted, ours=named, refresh=refresh, runs=self.offer.runs)
         await self.line.control.send(answer.encode())
@@ -211,7 +212,7 @@ class Arrival(Struct):
         """Bring everything into a new volume. `after`: what is done to a volume that a real Incus has sent. Raises DriverError,
         MemberError."""
         storage = self.system.ref(STORAGE_PATH)
-        if self.form in ("", WHOLE):
+        if self.form in ("", WHOLE, SUMS):
             await storage.ask(CreateVolume(volume), deadline_s=WORK_S)
             names = [one.name for one in self.wanted]
             await storage.ask(RefreshVolume(volume, names, self.bring(after), new=True), deadline_s=WORK_S)
@@ -229,10 +230,10 @@ class Arrival(Struct):
         """Return what makes a directory what the source sends next."""
 
         async def bring(snapshot: str, path: Path) -> None:
-            await receive(path, self.line.files, whole=self.form == WHOLE)
+            await receive(path, self.line.files, whole=bool(self.form), sums=self.form == SUMS)
             if self.offer.runs and not snapshot:  # a real Incus sends what has changed meanwhile, in a second run
                 await receive(path, self.line.files, whole=False)
-            if self.form != WHOLE:
+            if not self.form:
                 await on_pool(after, path)
 
         return bring

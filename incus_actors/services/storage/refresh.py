@@ -27,6 +27,8 @@ from incus_actors.state.transactions import volumes as transactions
 from incus_actors.state.transactions.plans import volume_snapshots_alone
 from incus_actors.state.transactions.volumes import NewSnapshot
 
+_BROKEN = "The connection to the source broke off"
+
 
 class Dated(Protocol):
     """Any snapshot."""
@@ -61,7 +63,8 @@ class VolumeFiles:
             name = wanted or snapshot
             if row.node_id != host.member_id():
                 async with self._fetch.wire(row.node_id or 0, row.id, name) as wire:
-                    await receive(path, CountingWire(wire, counted), whole=True)
+                    counting = CountingWire(wire, counted)
+                    await receive(path, counting, whole=True, sums=await counting.skips_end())
                 return
             with reading(host, row, name):
                 async with host.storage[row.driver].readable(spec_of(host, row), name) as source:
@@ -69,23 +72,26 @@ class VolumeFiles:
 
         return bring
 
-    async def send(self, volume_id: int, snapshot: str, wire: Wire) -> None:
-        """Bring the files of a volume of this member to another one. Raises NotFoundError, DriverError, ConnectionError."""
+    async def send(self, volume_id: int, snapshot: str, wire: Wire, *, sums: bool = False) -> None:
+        """Bring the files of a volume of this member to another one. `sums`: that has asked to compare contents; an end before all else
+        says yes, and an older release says nothing. Raises NotFoundError, DriverError, ConnectionError."""
         host = self._host
         row = queries.by_id(host.database(), volume_id)
         if row is None or row.node_id != host.member_id():
             raise NotFoundError(NOT_FOUND)
         with reading(host, row, snapshot):
             async with host.storage[row.driver].readable(spec_of(host, row), snapshot) as source:
-                await rsync.send(source, wire, whole=True)
+                if sums:
+                    await wire.end()
+                await rsync.send(source, wire, whole=True, sums=sums)
 
 
-async def receive(path: Path, wire: Wire, *, whole: bool) -> None:
+async def receive(path: Path, wire: Wire, *, whole: bool, sums: bool = False) -> None:
     """As `rsync.receive`, but whoever sends may go. Raises MemberError then, DriverError."""
     try:
-        await rsync.receive(path, wire, whole=whole)
+        await rsync.receive(path, wire, whole=whole, sums=sums)
     except ConnectionError as error:
-        raise MemberError(f"The connection to the source broke off: {error}") from error
+        raise MemberError(f"{_BROKEN}: {error}") from error
 
 
 class CountingWire:
@@ -99,6 +105,15 @@ class CountingWire:
         self._sent = sent
         self.gone = False
         self.end = wire.end
+        self._early: bytes | None = None  #: what `skips_end` has seen instead
+
+    async def skips_end(self) -> bool:
+        """Return whether an end comes next, and take it then. Raises MemberError if the other side has gone."""
+        try:
+            self._early = await self.receive()
+        except ConnectionError as error:
+            raise MemberError(f"{_BROKEN}: {error}") from error
+        return self._early is None
 
     async def send(self, data: bytes) -> None:
         """Send some bytes. Raises ConnectionError."""
@@ -107,6 +122,9 @@ class CountingWire:
 
     async def receive(self) -> bytes | None:
         """Return the next bytes, None at an end. Raises ConnectionError."""
+        data, self._early = self._early, None
+        if data is not None:
+            return data
         try:
             data = await self._wire.receive()
         except ConnectionError:

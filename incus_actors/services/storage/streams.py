@@ -26,6 +26,8 @@ from incus_actors.state.queries.volumes import VolumeRow
 
 BRAKE_S = 0.1
 
+SUMS = "rsync-sums"  #: a form: by rsync with all that a file can have, and contents are compared. Older releases go by size and time
+
 
 class StreamRequest(Struct, frozen=True):
     """What to send: a volume by its row, with its snapshots (or none), or one snapshot as if it were the volume."""

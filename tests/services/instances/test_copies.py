@@ -235,3 +235,23 @@ async def test_a_refresh_from_another_member(tmp_path):
             assert await api("GET", f"{ALL}/c2/snapshots") == (200, [f"{ALL}/c2/snapshots/s1"])
         assert [contents(second, "c2", one) for one in ("s1", "")] == ["later", "later"]
         check_strange_files(second.volume("c2") / "rootfs")
+
+
+@pytest.mark.parametrize("source", ["here", "elsewhere", "older"])
+async def test_a_refresh_sees_other_contents_of_the_same_size_and_time(tmp_path, monkeypatch, source):
+    """A member of an older release doesn't, and is understood."""
+    async with machines(tmp_path, 2, clustered=True) as (first, second):
+        target = first if source == "here" else second
+        await first.add_image()
+        await first.create("c1")
+        if source == "older":
+            send = first.volumes.files.send
+            monkeypatch.setattr(first.volumes.files, "send", lambda *given, sums: send(*given))
+        async with served(target) as api:
+            there = f"{ALL}?target=node{target.host.member_id()}"
+            assert (await api("POST", there, copy_of("c1", "c2")))[0] == 200
+            (first.volume("c1") / "rootfs/etc/content").write_text("y")
+            for volume in (first.volume("c1"), target.volume("c2")):
+                os.utime(volume / "rootfs/etc/content", (5, 5))
+            assert (await api("POST", ALL, refresh_of("c1", "c2")))[0] == 200
+        assert contents(target, "c2") == ("x" if source == "older" else "y")

@@ -30,6 +30,7 @@ from incus_actors.services.projects.contents import ProjectContents
 from incus_actors.services.projects.projects import ProjectService
 from incus_actors.services.storage import migration, streams
 from incus_actors.services.storage.migration import Line, VolumeMigrator
+from incus_actors.services.storage.streams import SUMS
 from incus_actors.services.storage.volume_tools import VolumeAddress
 from incus_actors.state.queries import instances as queries
 from incus_actors.state.queries import plans as plan_queries
@@ -220,7 +221,7 @@ async def test_a_caller_of_some_projects_gets_no_stream_of_a_pools_own_kind(pair
     monkeypatch.setattr(first.storage, "stream_formats", ("btrfs", "tar", "raw"), raising=False)
     for limited in (False, True):
         assert await migrate(first, second, posted(f"c{int(limited) + 2}"), limited=limited) == (None, None)
-    assert chosen == [[WHOLE, "btrfs", "tar", "raw"], ["tar", "raw"]]
+    assert chosen == [[WHOLE, SUMS, "btrfs", "tar", "raw"], ["tar", "raw"]]
 
 
 @pytest.mark.parametrize("real", [False, True])

@@ -36,6 +36,7 @@ from incus_actors.rest.listing import listed, shared_with
 from incus_actors.rest.routes.storage.volume_backup_routes import post_upload
 from incus_actors.rest.routes.storage.volume_requests import ALL, OF_TYPE, ONE, address, holder, use_cases
 from incus_actors.rest.streams import send_by_wire, send_chunks
+from incus_actors.services.storage.streams import SUMS
 from incus_actors.services.urls import url_of
 
 with lazy.imports():
@@ -177,7 +178,8 @@ async def send_to_member(request: web.Request) -> web.StreamResponse:
 async def refresh_member(request: web.Request) -> web.StreamResponse:
     """The files of a volume for another member that has most of them: a websocket between the two rsyncs."""
     wanted = read_request(request.match_info["id"], request.query)
-    return await send_by_wire(request, partial(use_cases(request).files.send, wanted.volume_id, wanted.snapshot))
+    send = partial(use_cases(request).files.send, wanted.volume_id, wanted.snapshot, sums=SUMS in wanted.forms)
+    return await send_by_wire(request, send)
 
 
 async def join_member(request: web.Request) -> web.StreamResponse:

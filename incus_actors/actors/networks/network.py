@@ -21,7 +21,7 @@ from incus_actors.actors.networks.messages import ApplyNetwork, CollectLeases, C
 from incus_actors.actors.networks.rollback import Rollback
 from incus_actors.actors.runtime.actor import Actor, ChildSpec, Later
 from incus_actors.domain.networks.acls import KEY
-from incus_actors.drivers.base import DriverError
+from incus_actors.drivers.base import DriverError, RunStatus
 from incus_actors.drivers.networks.bridge import NetworkDriver, NetworkSpec
 from incus_actors.errors import UNREADABLE, ApiError, ConflictError, MemberError, UnavailableError
 from incus_actors.model.phases import Phase
@@ -74,6 +74,7 @@ class NetworkActor(Actor):
         self._tidy: set[str] | None = None  #: the networks beside which nothing of others was left at the last look
         self._odd: dict[str, str] = {}  #: instance → what of its rows can't be read
         self._unserved: set[str] = set()  #: networks whose dnsmasq ended and could not be started again
+        self._checked: set[int] = set()  #: instances whose first start has found their addresses free
         self._reported: dict[str, str] | None = None
         self._unsubscribe: Callable[[], None] | None = None
 
@@ -155,9 +156,18 @@ class NetworkActor(Actor):
         found: list[InstanceRecord] = []
         with self._host.database().snapshot() as snapshot:
             for portion in instance_queries.with_nics(snapshot, self._host.member_id()):
-                found += portion
+                found += filter(self._has_its_addresses, portion)
                 await let_others()
         return found
+
+    def _has_its_addresses(self, record: InstanceRecord) -> bool:
+        """A tenant's new instance may name a neighbour's addresses: only its first start asks, so DHCP knows nothing of it until then."""
+        if record.last_used_at is not None:
+            self._checked.discard(record.id)
+            return True
+        if record.id in self._checked or not self._host.is_restricted(record.project):
+            return True
+        return self._host.status(record) is not RunStatus.STOPPED
 
     def _spec(self, row: NetworkRow, instances: list[InstanceRecord]) -> NetworkSpec:
         cluster_id, own = self._host.consensus().status().cluster_id, self._host.member_id()
@@ -355,6 +365,8 @@ class NetworkActor(Actor):
         rows = [row for row in self._rows() if row.name in named]
         if not rows:
             return
+        if record.last_used_at is None:
+            self._checked.add(record.id)
         async with self._working:
             instances = [*(other for other in await self._instances() if other.id != record.id), record]
             for row in rows:

@@ -71,6 +71,8 @@ class NetworkLeases:
                 found.append(NetworkLease(hostname=f"{name}.gw", address=str(address), type="gateway"))
         records = instance_queries.all_of(self._database)
         own = [record for record in records if record.project == project]
+        # Of two with one MAC address the older has it: anybody can write it into a new one
+        records.sort(key=lambda record: -record.id)
         stations = {hwaddr: record for record in records for _, _, hwaddr in nics_on(name, record)}
         found += _static_leases(name, own)
         taken = {lease.address for lease in found}

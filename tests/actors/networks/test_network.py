@@ -9,9 +9,10 @@ from actor_kit import until
 from network_kit import network_actor
 from service_kit import running_services
 
+from incus_actors.actors.host import Host
 from incus_actors.actors.networks import dnsmasq
 from incus_actors.actors.networks.messages import NETWORKS_PATH, ApplyNetwork, CollectLeases, Converge, NicsReady
-from incus_actors.drivers.base import DriverError
+from incus_actors.drivers.base import DriverError, RunStatus
 from incus_actors.drivers.networks.dnsmasq import Lease
 from incus_actors.errors import MemberError
 from incus_actors.state.queries import instances as instance_queries
@@ -159,6 +160,19 @@ async def test_dhcp_knows_an_instance_before_it_starts(kit):
     await kit.actors.ref(NETWORKS_PATH).ask(NicsReady(record(kit)), deadline_s=5)
     assert kit.machine.served["br0"].hosts == {"default_c1.eth0": "10:66:6a:00:00:01,10.1.0.7,c1"}
     assert kit.machine.calls.count("ensure br0") == ensured  # the bridge has nothing to do with it
+
+
+async def test_dhcp_knows_nothing_of_a_tenants_instance_before_its_first_start(kit, monkeypatch):
+    """He made one with the address of a neighbour, never started it, and the neighbour was given another."""
+    monkeypatch.setattr(Host, "status", lambda *_: RunStatus.STOPPED)
+    await kit.sql("INSERT INTO projects_config (project_id, key, value) VALUES (1, 'restricted', 'true')")
+    await add(kit)
+    await instance(kit)
+    await converge(kit)
+    assert kit.machine.served["br0"].hosts == {}
+    await kit.actors.ref(NETWORKS_PATH).ask(NicsReady(record(kit)), deadline_s=5)
+    await converge(kit)
+    assert list(kit.machine.served["br0"].hosts) == ["default_c1.eth0"]
 
 
 async def test_an_instance_waits_for_its_network(kit):

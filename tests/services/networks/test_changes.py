@@ -276,5 +276,15 @@ async def test_leases_and_allocations(kit):
         " VALUES (7, 'restricted', 'true'), (7, 'restricted.networks.access', 'other')",
     )
     assert await kit.services.network_leases.allocations(["p"]) == [], "nothing of networks that are closed to it"
+    await kit.add_instance("twin", number=2)
+    await kit.sql(
+        "UPDATE instances SET project_id = 7, last_use_date = creation_date WHERE id = 2",
+        "INSERT INTO instances_devices (id, instance_id, name, type) VALUES (2, 2, 'eth0', 1)",
+        "INSERT INTO instances_devices_config (instance_device_id, key, value)"
+        " VALUES (2, 'network', 'br0'), (2, 'hwaddr', '10:66:6a:b2:64:8e')",
+    )
+    kit.machine.given["br0"] = [Lease("10.50.0.8", "10:66:6a:b2:64:8e", "c1")]
+    found = await kit.services.network_leases.leases("default", "br0")
+    assert "10.50.0.8" in [lease.address for lease in found], "who names its MAC address doesn't get its lease"
     await create(kit, "mv", {"parent": "eth9"}, "macvlan")
     assert await text_of(kit.services.network_leases.leases("default", "mv"), MemberError) == "Not implemented"

@@ -61,6 +61,12 @@ def check_allowed(host: Host, record: InstanceRecord, caller: Caller | None = No
         raise BadRequestError(str(error)) from None
 
 
+def waits_for_its_member(host: Host, record: InstanceRecord) -> bool:
+    """Return whether a tenant's instance that is to run stays stopped until its member is restored: else any plan of his would start it."""
+    state = cluster.member_state(host.database(), host.member_id())
+    return state == MemberState.EVACUATED and host.is_restricted(record.project)
+
+
 def held_keys(host: Host, record: InstanceRecord, *, starting: bool = False) -> dict[str, str | None]:
     """Return the keys to be set that say what an instance can use, now that it has stopped or was given the limits of `record`.
 

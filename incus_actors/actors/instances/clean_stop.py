@@ -8,8 +8,13 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Awaitable
 
+from incus_actors.actors.host import Host
+from incus_actors.actors.instances.messages import Stop
+from incus_actors.actors.runtime.ref import ActorRef
 from incus_actors.drivers.base import InstanceDriver, InstanceSpec, KeepsMemory, RunStatus
 from incus_actors.tasks import spawn
+
+KILL_S = 700.0  #: with whatever else is in its mailbox
 
 
 class CleanStop:
@@ -24,6 +29,14 @@ class CleanStop:
     async def wait(self) -> None:
         """Return when it is over."""
         await self.done.wait()
+
+    async def cut_short(self, host: Host, instance_id: int, actor: ActorRef, kill: Stop) -> None:
+        """Return when the instance has stopped; its `actor` is asked again if it runs after this, as after a restart. Raises ApiError."""
+        spec = host.status_spec(host.record(instance_id))
+        self.impatient.set()
+        await self.wait()
+        if host.driver.status(spec) is not RunStatus.STOPPED:
+            await actor.ask(kill, deadline_s=KILL_S)
 
     async def see_out(self, within_s: float | None) -> None:
         """See AwaitStop. Who asked for the stop may have given it all the time in the world; saving a machine's memory has an end by itself."""

@@ -15,7 +15,7 @@ from msgspec.structs import replace
 
 from incus_actors.actors.host import STORAGE_PATH, Host, check_free, check_usable, source_of
 from incus_actors.actors.instances import disks, idmaps, nics
-from incus_actors.actors.instances.allowed import Autorestarts, check_allowed, held_keys
+from incus_actors.actors.instances.allowed import Autorestarts, check_allowed, held_keys, waits_for_its_member
 from incus_actors.actors.instances.clean_stop import CleanStop
 from incus_actors.actors.instances.host_stop import was_asked
 from incus_actors.actors.instances.messages import (
@@ -42,7 +42,6 @@ from incus_actors.actors.instances.stateful import check_stateful, has_memory
 from incus_actors.actors.instances.updates import Updates
 from incus_actors.actors.plans.plans import Plans
 from incus_actors.actors.runtime.actor import Actor, Later
-from incus_actors.actors.storage.messages import ActivateVolume
 from incus_actors.domain.instance_config import SAVED, is_true
 from incus_actors.drivers.base import InstanceSpec, RunStatus
 from incus_actors.errors import ApiError, BadRequestError, ConflictError, NotFoundError
@@ -223,7 +222,7 @@ class InstanceActor(Actor):
         record = await nics.with_volatile(self._host, self.context.system, record)
         record = await self._with_ids(record)
         await nics.networks_ready(self._host, self.context.system, record)
-        await self._activate(record)
+        await self._updates.activate(record)
         await self._updates.settle_disk(record)
         spec = self._host.spec(nics.before_start(self._host, record))
         self._host.driver.validate(spec)
@@ -257,7 +256,8 @@ class InstanceActor(Actor):
 
     async def _resume(self) -> None:
         record = self._ready()
-        if record.config.get(_POWER) == "RUNNING" and self._host.status(record) is RunStatus.STOPPED:
+        is_due = record.config.get(_POWER) == "RUNNING" and self._host.status(record) is RunStatus.STOPPED
+        if is_due and not waits_for_its_member(self._host, record):
             await self._start(record, None)
 
     async def _with_ids(self, record: InstanceRecord) -> InstanceRecord:
@@ -270,19 +270,12 @@ class InstanceActor(Actor):
         given = {key: value for key, value in keys.items() if value is not None}
         return replace(record, config={**record.config, **given}, expanded_config={**record.expanded_config, **given})
 
-    async def _activate(self, record: InstanceRecord) -> None:
-        """Have the volumes mounted that the instance needs. Raises ApiError."""
-        volumes = disks.volumes_of(self._host, record.project, record.expanded_devices)
-        for volume in (self._host.volume_of(record), *volumes):
-            await self.context.system.ref(STORAGE_PATH).ask(ActivateVolume(volume), deadline_s=60)
-
     async def _receive_stop(self, message: Stop) -> object:
         waiting = self._clean_stop
         if waiting is not None:
             if not message.force:
                 check_free(True, "stop")
-            waiting.impatient.set()
-            return Later(waiting.wait())
+            return Later(waiting.cut_short(self._host, self._id, self.context.self_ref, message))
         record = self._ready()
         self._check_running(record)
         if message.stateful:
@@ -307,8 +300,13 @@ class InstanceActor(Actor):
             )
             await self._stopped(record, message.caller, "instance-shutdown", message.keep_power, saved=message.stateful)
         finally:
-            self._clean_stop = None
-            clean.done.set()
+            self._stop_is_over(clean)
+
+    def _stop_is_over(self, clean: CleanStop) -> None:
+        self._clean_stop = None
+        clean.done.set()
+        if self._updates.missed_profiles:  # it may run on, or again
+            self.context.self_ref.tell(ProfilesChanged())
 
     async def _clean_or_killed(self, record: InstanceRecord, timeout_s: float, clean: CleanStop, **how: bool) -> None:
         spec = self._host.spec_or_less(record)
@@ -362,8 +360,7 @@ class InstanceActor(Actor):
                 await self._stopped(replace(record, ephemeral=False), message.caller, "instance-stopped", False)
                 raise
         finally:
-            self._clean_stop = None
-            clean.done.set()
+            self._stop_is_over(clean)
 
     async def _freeze(self, message: Freeze) -> None:
         record = self._ready()

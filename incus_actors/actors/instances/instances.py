@@ -92,6 +92,7 @@ class ChangeAll(msgspec.Struct, frozen=True, array_like=True):
     timeout_s: int = -1
     force: bool = False
     stateful: bool = False
+    caller: Caller | None = None
 
 
 class InstancesSupervisor(Actor):
@@ -274,7 +275,9 @@ class InstancesSupervisor(Actor):
 
     async def _change_one(self, record: InstanceRecord, message: ChangeAll) -> str:
         try:
-            change = state_message(message.action, message.timeout_s, message.force, None, stateful=message.stateful)
+            change = state_message(
+                message.action, message.timeout_s, message.force, message.caller, stateful=message.stateful
+            )
             await (await self._ref(record)).ask(change, deadline_s=CHANGE_S)
         except ApiError as error:
             return f"{record.name}: {error}"

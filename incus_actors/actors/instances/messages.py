@@ -11,6 +11,7 @@ from typing import Final
 import msgspec
 
 from incus_actors.actors.runtime.messages import remote_message
+from incus_actors.domain.instances import ProfileLayer
 from incus_actors.model.caller import Caller
 from incus_actors.model.transaction import NOTHING, Transaction
 from incus_actors.state.transactions.instances import InstanceChange
@@ -94,6 +95,7 @@ class Update(msgspec.Struct, frozen=True):
     devices: Mapping[str, Mapping[str, str]]
     besides: Transaction = NOTHING
     caller: Caller | None = None
+    layers: tuple[ProfileLayer, ...] = ()  #: its profiles, as they were when this was worked out
 
 
 class Rename(msgspec.Struct, frozen=True):

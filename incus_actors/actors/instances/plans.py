@@ -39,6 +39,7 @@ from incus_actors.state.transactions.plans import instance_names, snapshots_alon
 _log = logging.getLogger(__name__)
 
 WORK_S = 3600.0  #: the longest that unpacking or removing a volume may take
+_ANY_ROOT = {"type": "disk", "path": "/", "pool": "?"}
 
 
 #: Brings the contents into the root volume of a new instance, whose rows are there; it may leave a half behind. What it returns
@@ -105,7 +106,8 @@ class InstancePlans:
         if self._host.driver.status(spec) not in (RunStatus.STOPPED, RunStatus.ERROR):
             await self._host.driver.stop(spec, force=True)
         try:
-            volume = self._host.volume_of(record)
+            # Its rows say where the files are, also if it has lost its root disk to a profile that changed at the same time
+            volume = self._host.volume_of(replace(record, expanded_devices={**record.expanded_devices, "": _ANY_ROOT}))
         except (BadRequestError, NotFoundError):
             volume = None  # the pool is gone, and the volume with it
         if volume is not None:

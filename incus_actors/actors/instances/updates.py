@@ -12,7 +12,7 @@ from collections.abc import Awaitable, Callable, Sequence
 
 from msgspec.structs import replace
 
-from incus_actors.actors.host import STORAGE_PATH, Host
+from incus_actors.actors.host import STORAGE_PATH, Host, check_free
 from incus_actors.actors.instances import disks, idmaps, nics
 from incus_actors.actors.instances.allowed import held_keys
 from incus_actors.actors.instances.messages import Update
@@ -43,6 +43,7 @@ class Updates:
         self._host = host
         self._system = system
         self.profiles = ProfileUpdate(host, self._follow)
+        self.missed_profiles = False  #: they have changed while it was being stopped
 
     def found(self, record: InstanceRecord) -> None:
         """It runs, since an earlier life of the daemon; most likely with this."""
@@ -50,6 +51,12 @@ class Updates:
         with contextlib.suppress(BadRequestError), disks.giving(self._host, record):
             pass
         self.profiles.found(record)
+
+    async def activate(self, record: InstanceRecord) -> None:
+        """Have the volumes mounted that the instance needs. Raises ApiError."""
+        volumes = disks.volumes_of(self._host, record.project, record.expanded_devices)
+        for volume in (self._host.volume_of(record), *volumes):
+            await self._system().ref(STORAGE_PATH).ask(ActivateVolume(volume), deadline_s=60)
 
     async def apply(self, before: InstanceRecord, message: Update) -> None:
         """First the machine, then the rows; when the rows can't be changed, the machine goes back. Raises ApiError."""
@@ -92,6 +99,8 @@ class Updates:
             self._host.guests.changed(after)
             await self._note_nics(after)
         await self._note_held(after)
+        if running and self._host.record(before.id).layers != message.layers:  # they changed while the message waited
+            await self.follow_profiles(before.id, (), stopping=False)
         if problem:
             raise MemberError(f"Saved, but the root disk has not grown yet: {problem}")
 
@@ -183,7 +192,9 @@ class Updates:
             record = self._host.record(instance_id)
         except NotFoundError:
             return ""  # it is another member's now
+        self.missed_profiles = stopping
         try:
+            check_free(stopping and bool(devices) and self._host.status(record) is not RunStatus.STOPPED, "stop")
             if stopping or record.phase or plans.refreshes(self._host.database(), "instance", record.id):
                 return ""  # its next start looks at all of them
             problem = await self.settle_disk(record)

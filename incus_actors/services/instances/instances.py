@@ -243,10 +243,8 @@ class InstanceService:
         return description
 
     async def change_state(self, project: str, name: str, put: InstanceStatePut, caller: Caller | None = None) -> None:
-        """Start, stop, restart, freeze or unfreeze. Raises what the operation shows as its error.
-
-        `change_everywhere` doesn't come through here: what must hold for every change is checked by InstanceActor.
-        """
+        """Start, stop, restart, freeze or unfreeze. Raises what the operation shows as its error. `change_everywhere` doesn't come through
+        here: what must hold for every change is checked by InstanceActor."""
         record = self.record(project, name)
         await self._ask(record.id, state_message(put.action, put.timeout, put.force, caller, stateful=put.stateful))
 
@@ -265,14 +263,16 @@ class InstanceService:
         running = {one.name for one in records if one.config.get("volatile.last_state.power") == "RUNNING"}
         return sorted(one.name for one in records if (one.name in running) != (action == "start"))
 
-    async def change_everywhere(self, projects: Collection[str], put: InstanceStatePut) -> None:
+    async def change_everywhere(
+        self, projects: Collection[str], put: InstanceStatePut, caller: Caller | None = None
+    ) -> None:
         """Do `put` to all instances of these projects, on every member, for which it makes sense.
 
         Raises BadRequestError, MemberError with all failures in one text.
         """
         with self._host.database().snapshot() as snapshot:
             members = {record.node_id for record in queries.all_of(snapshot, projects=projects)}
-        message = ChangeAll(sorted(projects), put.action, put.timeout, put.force, put.stateful)
+        message = ChangeAll(sorted(projects), put.action, put.timeout, put.force, put.stateful, caller)
         answers = await asyncio.gather(*(self._change_all(member, message) for member in sorted(members)))
         failures = [failure for answer in answers for failure in answer]
         if failures:
@@ -373,7 +373,7 @@ class InstanceService:
             self._check_root(record, devices)
             expanded = rules.expand_config(layers, change.config)
             room = project_guard.check_update(snapshot, record, expanded, devices)
-        return Update(change, expanded, devices, joined(Transaction((), (guard,)), room), caller)
+        return Update(change, expanded, devices, joined(Transaction((), (guard,)), room), caller, tuple(layers))
 
     def _checked_change(
         self, db: Reader, record: InstanceRecord, put: InstancePut

@@ -162,12 +162,12 @@ class InstanceRequests:
         life.location(project, name)
         return silent(description, partial(life.change_state, project, name, put, caller), _about(project, name))
 
-    def change_all(self, project: str, put: InstancesPut) -> Job:
+    def change_all(self, project: str, put: InstancesPut, caller: Caller) -> Job:
         """Return how the same is done to all instances of a project, on every member."""
         if put.state is None:
             raise BadRequestError("No state change given")
         life = self._cases.life
-        change = partial(life.change_everywhere, frozenset((project,)), put.state)
+        change = partial(life.change_everywhere, frozenset((project,)), put.state, caller)
         description = life.check_action(put.state)
         about = [url_of("instances", name, project=project) for name in life.concerned(project, put.state.action)]
         return silent(description, change, {"instances": about} if about else {})

@@ -8,16 +8,17 @@ import pytest
 from instance_kit import until
 
 from incus_actors.actors.cluster import evacuation_plans
+from incus_actors.actors.host import Host
 from incus_actors.domain.members import MemberState
-from incus_actors.errors import BadRequestError, ForbiddenError
+from incus_actors.errors import BadRequestError, ForbiddenError, MemberError
 from incus_actors.model.caller import Caller
-from incus_actors.model.instances import InstanceStatePut
+from incus_actors.model.instances import InstanceSnapshotsPost, InstanceStatePut
 from incus_actors.tasks import spawn
 
 from .test_evacuation import cluster
 
 
-async def test_a_stop_without_an_end_holds_up_no_member(tmp_path):
+async def test_a_stop_without_an_end_holds_up_no_member(tmp_path, monkeypatch):
     """A tenant asked for one, and his init didn't listen. Nor does he start anything where all is to be empty."""
     async with cluster(tmp_path) as here:
         machine, life = here.members[1], here.members[1].instances.life
@@ -33,6 +34,12 @@ async def test_a_stop_without_an_end_holds_up_no_member(tmp_path):
         tenant = Caller("tls", "ab12", "", projects=frozenset({"default"}), trusted=True)
         with pytest.raises(ForbiddenError, match="Cluster member is evacuated"):
             await life.change_state("default", "stays", InstanceStatePut(action="start"), tenant)
+        with pytest.raises(MemberError, match="stays: Cluster member is evacuated"):
+            await life.change_everywhere({"default"}, InstanceStatePut(action="start"), tenant)
+        await machine.instances.snapshots.create("default", "stays", InstanceSnapshotsPost(name="s"))
+        monkeypatch.setattr(Host, "is_restricted", lambda *_: True)
+        await machine.instances.snapshots.restore("default", "stays", "s")
+        assert not machine.driver.running
 
 
 async def test_nobody_waits_behind_those_that_are_busy(tmp_path, monkeypatch):

@@ -73,6 +73,24 @@ async def test_a_restart_that_fails_leaves_a_stopped_instance(machine):
     assert machine.config("c1")["volatile.last_state.power"] == "STOPPED"
 
 
+async def test_a_forced_stop_during_a_restart_leaves_it_stopped(machine):
+    """It only hurried the restart, and said that all was well."""
+    await machine.create(start=True)
+    ref, machine.driver.obeys = await actor(machine), False
+    restart = spawn(ref.ask(Restart(), deadline_s=5), name="restart")
+    await until(lambda: "stop c1" in machine.driver.calls)
+    await ref.ask(Stop(force=True), deadline_s=5)
+    await restart
+    assert (machine.driver.running, machine.config("c1")["volatile.last_state.power"]) == ({}, "STOPPED")
+
+
+async def test_one_that_has_lost_its_root_disk_goes_with_its_files(machine):
+    await machine.create()
+    await machine.execute("DELETE FROM instances_profiles")
+    await machine.instances.life.delete("default", "c1")
+    assert not machine.volume("c1").exists()
+
+
 async def test_killed_in_the_middle_of_a_create_it_is_removed_at_the_next_start(machine):
     machine.driver.hold["prepare"] = asyncio.Event()
     creating = spawn(machine.create(), name="test")

@@ -193,3 +193,30 @@ async def test_limits_of_a_profile_stay_while_an_instance_goes_back(two):
     stopping.set()
     await restore
     await profiles.update("default", "default", more, patch=True)
+
+
+async def test_one_that_outlives_its_stop_follows_afterwards(two):
+    """It kept what the profile had lost meanwhile, and nobody was told."""
+    machine = two[0]
+    stopping, machine.driver.obeys = machine.driver.hold.setdefault("stop", asyncio.Event()), False
+    put = InstanceStatePut(action="stop", timeout=1)
+    stop = spawn(machine.instances.life.change_state("default", "c1", put), name="stop")
+    await until(lambda: "stop c1" in machine.driver.calls)
+    assert 'c1: Instance is busy running a "stop" operation' in await patch(machine, d=disk("/tmp"))
+    stopping.set()
+    with pytest.raises(DriverError, match="Failed shutting down"):
+        await stop
+    await until(lambda: given(two)[0] == ["d", "root"])
+
+
+async def test_a_change_that_was_worked_out_before_brings_back_no_old_profile(two, monkeypatch):
+    machine, life = two[0], two[0].instances.life
+    ask = life._ask
+
+    async def late(instance_id, message):
+        assert await patch(machine, d=disk("/tmp")) == ""
+        return await ask(instance_id, message)
+
+    monkeypatch.setattr(life, "_ask", late)
+    await life.patch("default", "c1", InstancePatch(description="x"))
+    assert given(two)[0] == ["d", "root"]

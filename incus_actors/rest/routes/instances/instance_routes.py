@@ -144,7 +144,7 @@ def _completed(body: bytes, post: InstancesPost) -> bytes:
 async def put_instances(request: web.Request) -> web.StreamResponse:
     """Do one thing to all instances of the project: on this member, and through it on every other."""
     put = await read_json(request, InstancesPut)
-    return begin(request, _requests(request).change_all(project_of(request), put))
+    return begin(request, _requests(request).change_all(project_of(request), put, caller(request)))
 
 
 # --- one --------------------------------------------------------------------------------------------------------

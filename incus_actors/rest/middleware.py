@@ -90,7 +90,7 @@ async def identify(request: web.Request, gateway: Gateway) -> Caller:
 
 
 def authorize(request: web.Request, spec: RouteSpec, requestor: Caller) -> None:
-    """Raise ForbiddenError unless `who` may use this route (see RouteSpec.access)."""
+    """Raise ForbiddenError unless `requestor` may use this route (see RouteSpec.access)."""
     if spec.access == "untrusted":
         return
     if not requestor.trusted:
@@ -119,7 +119,7 @@ def authorize(request: web.Request, spec: RouteSpec, requestor: Caller) -> None:
 
 
 def nothing_to_list(request: web.Request, spec: RouteSpec, requestor: Caller) -> bool:
-    """Return whether a list is empty for `who`, whatever is there: the project that it asks for is closed to it."""
+    """Return whether a list is empty for `requestor`, whatever is there: the project that it asks for is closed to it."""
     if not spec.collection or requestor.projects is None or project_of(request) in requestor.projects:
         return False
     return not (spec.collection == "of projects" and flag(request, "all-projects"))

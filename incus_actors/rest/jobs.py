@@ -6,11 +6,14 @@ Owns the way from services.jobs to operations. Called by handlers with what a se
 from __future__ import annotations
 
 import asyncio
+from collections.abc import AsyncIterator
+from contextlib import asynccontextmanager
 
 from aiohttp import web
 
 from incus_actors import lazy
-from incus_actors.gateway.operations import Operation, OperationReport, Run
+from incus_actors.errors import MemberError
+from incus_actors.gateway.operations import FAILURE, SUCCESS, Operation, OperationReport, Run
 from incus_actors.model.caller import Caller
 from incus_actors.rest.context import caller, gateway
 from incus_actors.rest.http import accepted, project_of
@@ -20,6 +23,8 @@ with lazy.imports():
     from incus_actors.gateway.terminals import execute, show
     from incus_actors.services.instances.access import Console
     from incus_actors.services.instances.exec import Command
+
+SHOWN_AFTER_S = 10.0
 
 
 def begin(
@@ -48,6 +53,42 @@ def start(
     is_open = isinstance(work, Transfer) or (isinstance(work, Job) and work.open_to_others)
     operation.open_to_others = token is not None or is_open
     return operation
+
+
+@asynccontextmanager
+async def shown_when_long(request: web.Request, description: str) -> AsyncIterator[None]:
+    """Let a block in which a tenant says how fast bytes come or go be an operation once it has taken long, so that it can be seen and cancelled.
+    Incus has none for that, so short ones have none here. Raises MemberError when it is cancelled."""
+    requestor, loop = caller(request), asyncio.get_running_loop()
+    if not (requestor.trusted and requestor.limited):
+        yield
+        return
+    project, limit, shown = project_of(request), asyncio.timeout(None), list[Operation]()
+
+    async def cancel(_operation: Operation) -> None:
+        limit.reschedule(loop.time())
+
+    def appear() -> None:
+        operations = gateway(request).operations
+        shown.append(
+            operations.create(
+                kind="task", description=description, project=project, run=None, on_cancel=cancel, caller=requestor
+            )
+        )
+
+    timer, end = loop.call_later(SHOWN_AFTER_S, appear), (FAILURE, "It has broken off")
+    try:
+        async with limit:
+            yield
+        end = SUCCESS, ""
+    except TimeoutError:
+        if not limit.expired():
+            raise
+        raise MemberError("Operation cancelled") from None
+    finally:
+        timer.cancel()
+        for operation in shown:
+            operation.finish(*end)
 
 
 def _started(

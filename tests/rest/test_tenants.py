@@ -2,17 +2,21 @@
 
 from __future__ import annotations
 
+import asyncio
 import json
 import os
 import re
 
 import pytest
-from instance_kit import machines, served
+from instance_kit import machines, served, until
 from plain_rest_kit import running_rest
 
 from incus_actors.model.caller import Caller
+from incus_actors.rest import jobs
 from incus_actors.rest.app import build_app
 from incus_actors.rest.calls import Call, Calls
+from incus_actors.rest.streams import BYTES
+from incus_actors.tasks import spawn
 
 pytestmark = pytest.mark.skipif(os.geteuid() != 0, reason="unpacks images with owners: run as root")
 
@@ -123,3 +127,30 @@ async def test_nobody_learns_what_others_call_their_things(tmp_path):
                         assert not (found and who is TENANT), f"{name} {query}: {answer.body}"
                         seen[who] += found
         assert seen[administrator] >= 5  # there was something to find
+
+
+@pytest.mark.parametrize("what", ["Uploading backup", "Exporting backup", "Downloading image"])
+async def test_an_administrator_cancels_what_a_tenant_holds_open(machine, tenant, monkeypatch, what):
+    own = "INSERT INTO projects_config (project_id, key, value) SELECT id, 'features.images', 'true' FROM projects WHERE id > 1 ORDER BY id"
+    await machine.execute(own, topic="projects")
+    monkeypatch.setattr(jobs, "SHOWN_AFTER_S", 0.0)
+    operations, query = tenant.api.gateway.operations, {"project": "theirs"}
+
+    async def for_ever(*_arguments):
+        await asyncio.Event().wait()
+
+    if what == "Exporting backup":
+        assert (await tenant("instances.create", {"name": "c1", "source": {"type": "none"}}))[0] == 200
+        monkeypatch.setattr("incus_actors.rest.routes.instances.instance_backup_routes.send_file", for_ever)
+        assert (await tenant("instances.backups.create", {"name": "b"}, name="c1"))[0] == 200
+        call = Call("instances.backups.export.get", {"name": "c1", "backup": "b"}, query)
+    else:
+        name = "instances.create" if what == "Uploading backup" else "images.create"
+        call = Call(name, {}, query, headers={"Content-Type": BYTES}, more=for_ever)
+    asking = spawn(tenant.calls.run(call, TENANT, None), name="held")
+    await until(lambda: [one.description for one in operations.running()] == [what])
+    assert (await tenant.api("DELETE", f"/1.0/operations/{operations.running()[0].id}"))[0] == 200
+    await until(lambda: not operations.running())
+    if what != "Downloading image":  # the rest of that is read, and dropped
+        assert b"Operation cancelled" in (await asking).body
+    asking.cancel()

@@ -45,7 +45,7 @@ from incus_actors.rest.http import (
     sync,
     url_of,
 )
-from incus_actors.rest.jobs import begin, start
+from incus_actors.rest.jobs import begin, shown_when_long, start
 from incus_actors.rest.listing import listed, visible
 from incus_actors.rest.routes.images.image_push_routes import SECRET, token_of
 from incus_actors.tasks import spawn
@@ -209,6 +209,7 @@ async def post_images(request: web.Request) -> web.StreamResponse:
     upload = _upload(request, project_of(request) if token is None else token.project or "default", body)
     taking = _service(request).requests.take(upload, token, caller(request))
     operation = start(request, taking, upload.project, token=token)
+    operation.open_to_others = True  # whoever sends it can keep it waiting
     await body.taken(operation)
     return accepted(operation)
 
@@ -283,7 +284,10 @@ async def refresh_image(request: web.Request) -> web.StreamResponse:
 async def export_image(request: web.Request) -> web.StreamResponse:
     """The files, from this member or through it from one that has them."""
     image = _shown(request)
-    async with _service(request).exporting(project_of(request), image.fingerprint, caller(request)) as files:
+    async with (
+        shown_when_long(request, "Exporting image"),
+        _service(request).exporting(project_of(request), image.fingerprint, caller(request)) as files,
+    ):
         if files.rootfs_file is None:
             extension = "squashfs" if files.rootfs_format == "squashfs" else _EXTENSIONS.get(files.compression, "tar")
             name = f"{image.fingerprint}.{extension}"

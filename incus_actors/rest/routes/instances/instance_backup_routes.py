@@ -15,7 +15,7 @@ from incus_actors.model.instances import InstanceBackupsPost
 from incus_actors.model.resources import NamePost
 from incus_actors.rest.context import caller, gateway
 from incus_actors.rest.http import RouteSpec, instance_of, project_of, read_json, recursion, sync, url_of
-from incus_actors.rest.jobs import begin
+from incus_actors.rest.jobs import begin, shown_when_long
 from incus_actors.rest.streams import BYTES, CHUNK_BYTES, send_chunks, send_file
 
 if TYPE_CHECKING:
@@ -68,7 +68,8 @@ async def post_backups(request: web.Request) -> web.StreamResponse:
     post = await read_json(request, InstanceBackupsPost)
     if request.headers.get(hdrs.ACCEPT, "") == BYTES:
         chunks = await _requests(request).stream_backup(*instance_of(request), post, caller(request))
-        return await send_chunks(request, chunks)
+        async with shown_when_long(request, "Exporting backup"):
+            return await send_chunks(request, chunks)
     return begin(request, _requests(request).back_up(*instance_of(request), post, caller(request)))
 
 
@@ -90,7 +91,8 @@ async def delete_backup(request: web.Request) -> web.StreamResponse:
 
 async def export_backup(request: web.Request) -> web.StreamResponse:
     """The archive."""
-    return await send_file(request, _service(request).file(*_backup(request), caller(request)))
+    async with shown_when_long(request, "Exporting backup"):
+        return await send_file(request, _service(request).file(*_backup(request), caller(request)))
 
 
 async def post_upload(request: web.Request) -> web.StreamResponse:
@@ -102,7 +104,8 @@ async def post_upload(request: web.Request) -> web.StreamResponse:
     async def pass_on(member: int, whole: AsyncIterator[bytes]) -> web.StreamResponse:
         return await gateway(request).forwarder.forward(request, member, body=whole)
 
-    return begin(
-        request,
-        await _requests(request).upload(project_of(request), name, pool, target, archive, pass_on, caller(request)),
-    )
+    async with shown_when_long(request, "Uploading backup"):
+        job = await _requests(request).upload(
+            project_of(request), name, pool, target, archive, pass_on, caller(request)
+        )
+    return begin(request, job)

@@ -12,7 +12,7 @@ from incus_actors.model.resources import NamePost
 from incus_actors.model.volumes import BackupsPost
 from incus_actors.rest.context import caller
 from incus_actors.rest.http import RouteSpec, project_of, read_json, recursion, sync
-from incus_actors.rest.jobs import begin
+from incus_actors.rest.jobs import begin, shown_when_long
 from incus_actors.rest.routes.storage.volume_requests import ONE, address, holder, use_cases, volume_url
 from incus_actors.rest.streams import CHUNK_BYTES, send_file
 
@@ -66,19 +66,23 @@ async def delete_backup(request: web.Request) -> web.StreamResponse:
 
 async def export_backup(request: web.Request) -> web.StreamResponse:
     """The archive."""
-    return await send_file(request, use_cases(request).backups.file(address(request), _name(request), caller(request)))
+    async with shown_when_long(request, "Exporting backup"):
+        return await send_file(
+            request, use_cases(request).backups.file(address(request), _name(request), caller(request))
+        )
 
 
 async def post_upload(request: web.Request) -> web.StreamResponse:
     """Make a volume of an uploaded backup or ISO image (POST …/volumes/custom with bytes instead of JSON)."""
     headers, archive = request.headers, request.content.iter_chunked(CHUNK_BYTES)
-    job = await use_cases(request).requests.upload(
-        request.match_info["pool"],
-        request.match_info.get("type", ""),
-        project_of(request),
-        headers.get("X-Incus-name", ""),
-        archive,
-        caller(request),
-        is_iso=headers.get("X-Incus-type", "") == "iso",
-    )
+    async with shown_when_long(request, "Uploading volume"):
+        job = await use_cases(request).requests.upload(
+            request.match_info["pool"],
+            request.match_info.get("type", ""),
+            project_of(request),
+            headers.get("X-Incus-name", ""),
+            archive,
+            caller(request),
+            is_iso=headers.get("X-Incus-type", "") == "iso",
+        )
     return begin(request, job)

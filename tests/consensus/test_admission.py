@@ -26,7 +26,7 @@ def test_ways_out_of_a_full_disk_are_marked() -> None:
     for transaction in (
         *(begun(f"{subject}.delete", subject) for subject in ("instance", "volume", "volume_snapshot")),
         instance_transactions.set_keys(1, 1, {"volatile.last_state.power": "STOPPED", "volatile.eth0.name": None}),
-        instance_transactions.delete(1, 1, "c1", 1),
+        instance_transactions.delete(1, 1, "c1", 1, planned=True),
         volume_transactions.delete(1, 1),
         volume_transactions.delete_snapshot(1),
         volume_transactions.delete_backup(1, "b"),

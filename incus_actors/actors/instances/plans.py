@@ -31,6 +31,7 @@ from incus_actors.drivers.storage.pool_threads import on_pool
 from incus_actors.drivers.storage.specs import VolumeSpec
 from incus_actors.errors import BadRequestError, NotFoundError
 from incus_actors.model.transaction import Transaction, joined
+from incus_actors.state.queries import plans as plan_queries
 from incus_actors.state.queries import volumes as volume_queries
 from incus_actors.state.queries.instances import InstanceRecord
 from incus_actors.state.transactions import instances as transactions
@@ -166,7 +167,10 @@ class InstancePlans:
     async def _rename(self, work: Work) -> Transaction:
         record = self._host.record(work.subject_id)
         await self._give_name(record, replace(record, name=work.details[NAME]))
-        renamed = transactions.rename(record.id, record.node_id, record.name, work.details[NAME], record.project_id)
+        planned = plan_queries.there(self._host.database())
+        renamed = transactions.rename(
+            record.id, record.node_id, record.name, work.details[NAME], record.project_id, planned=planned
+        )
         return joined(leave_behind(self._host, record), renamed)
 
     async def _rename_back(self, work: Work) -> None:
@@ -187,7 +191,8 @@ class InstancePlans:
 
     async def _forget(self, work: Work) -> Transaction:
         record = self._host.record(work.subject_id)
-        deleted = transactions.delete(record.id, record.node_id, record.name, record.project_id)
+        planned = plan_queries.there(self._host.database())
+        deleted = transactions.delete(record.id, record.node_id, record.name, record.project_id, planned=planned)
         return joined(leave_behind(self._host, record), replace(deleted, frees=True))
 
 

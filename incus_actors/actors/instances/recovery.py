@@ -145,7 +145,7 @@ class Beginnings:
         for row in rows:
             if row.name not in there:
                 _log.warning('snapshot "%s" of "%s" is lost: it was made after the copy', row.name, record.name)
-                begin = joined(begin, snapshot_transactions.delete(row.id, record.id, row.name))
+                begin = joined(begin, snapshot_transactions.delete(row.id, record.id, row.name, planned=True))
         return begin
 
     async def _without_those_of_volumes(self, record: InstanceRecord, begin: Transaction) -> Transaction:

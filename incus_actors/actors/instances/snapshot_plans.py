@@ -156,12 +156,14 @@ class SnapshotPlans:
         found = queries.by_id(self._host.database(), work.subject_id)
         if found is None:
             raise NotFoundError("Instance snapshot not found")
-        return transactions.delete(found.id, found.instance_id, found.name)
+        planned = plan_queries.there(self._host.database())
+        return transactions.delete(found.id, found.instance_id, found.name, planned=planned)
 
     async def _rename(self, work: Work) -> Transaction:
         found, volume = self._found(work)
         await self._give_name(volume, found.name, work.details[NAME])
-        return transactions.rename(found.id, found.instance_id, found.name, work.details[NAME])
+        planned = plan_queries.there(self._host.database())
+        return transactions.rename(found.id, found.instance_id, found.name, work.details[NAME], planned=planned)
 
     async def _rename_back(self, work: Work) -> None:
         found, volume = self._found(work)

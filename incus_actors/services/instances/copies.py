@@ -29,6 +29,7 @@ from incus_actors.services.instances.origins import Origin
 from incus_actors.services.instances.sources import CopySource, find_source
 from incus_actors.services.progress import Report, counter
 from incus_actors.services.storage.streams import StreamRequest, VolumeFetcher, VolumeSender
+from incus_actors.state.queries import plans as plan_queries
 from incus_actors.state.queries.instance_snapshots import InstanceSnapshotRow
 from incus_actors.state.queries.instances import InstanceRecord
 from incus_actors.state.transactions import instance_snapshots as transactions
@@ -58,7 +59,7 @@ class InstanceCopyService:
         source = find_source(self._host.database(), checked.project, checked.post, caller)
 
         async def fill(record: InstanceRecord, volume: VolumeSpec) -> Transaction:
-            rows = taken_over(record, source.snapshots)
+            rows = taken_over(self._host, record, source.snapshots)
             self._host.check(rows.guards)
             self._check_whole(source)
             await self._fill(volume, source, report)
@@ -109,8 +110,11 @@ class InstanceCopyService:
             raise MemberError(f"Snapshots have gone while the instance was copied: {', '.join(sorted(missing))}")
 
 
-def taken_over(record: InstanceRecord, rows: Sequence[InstanceSnapshotRow | NewInstanceSnapshot]) -> Transaction:
+def taken_over(
+    host: Host, record: InstanceRecord, rows: Sequence[InstanceSnapshotRow | NewInstanceSnapshot]
+) -> Transaction:
     """Return the rows of the copy's snapshots; they keep their time, but not the identity of the original."""
+    planned = plan_queries.there(host.database())
     parts = [
         transactions.insert(
             record.id,
@@ -126,6 +130,7 @@ def taken_over(record: InstanceRecord, rows: Sequence[InstanceSnapshotRow | NewI
                 devices=_in_pool(row, record),
                 stateful=row.stateful,
             ),
+            planned=planned,
         )
         for row in rows
     ]

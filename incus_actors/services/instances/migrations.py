@@ -156,7 +156,7 @@ class InstanceMigrationService:
         if record.type == "virtual-machine" and not arrival.offer.ours:
             raise NotImplementedHereError("Virtual machines can't be copied from a real Incus yet", remedy="import it")
         index = await arrival.agree(volume.pool.driver, "filesystem", alone=alone)
-        rows = taken_over(record, await self._snapshots_in(record, index, arrival))
+        rows = taken_over(self._host, record, await self._snapshots_in(record, index, arrival))
         self._host.check(rows.guards)
         await arrival.fill(volume, lambda path: note_ids(path, index))
         path = await self._system.ref(STORAGE_PATH).ask(ActivateVolume(volume), deadline_s=60)

@@ -85,14 +85,14 @@ class InstanceRefreshService:
         self._host.check(here.guards, {"moved": NotFoundError("Instance not found")})  # its source may have taken long
         self.check(target)
         gone, new = ([], []) if snapshots is None else differences(self._snapshots.rows(target), snapshots)
-        self._host.check(taken_over(target, new).guards)
+        self._host.check(taken_over(self._host, target, new).guards)
         replaced = {one.name for one in new}
         await self._drop(target, (one for one in gone if one.name in replaced))
         details = {SNAPSHOTS: "/".join(one.name for one in new)}
         with self._plans.new("instance.refresh", target.id, details) as plan:
             await self._plans.begin(plan, here, plan_transactions.snapshots_alone(target.id))
             try:
-                await self._plans.run(plan, Refresh(bring, lambda record: taken_over(record, new)))
+                await self._plans.run(plan, Refresh(bring, lambda record: taken_over(self._host, record, new)))
             except AskError as error:
                 raise MemberError(f"The copy of the instance was interrupted: {error}") from error
         await self._drop(target, (one for one in gone if one.name not in replaced))

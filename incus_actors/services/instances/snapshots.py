@@ -146,7 +146,7 @@ class InstanceSnapshotService:
         await self._host.check_new_snapshot(self._host.volume_of(record), post.name, known)
         volumes = await attached_snapshots.to_create(self._host, record, post.name)
         with self._plans.new("instance_snapshot.create", details=volumes) as plan:
-            rows = transactions.create(record.id, record.node_id, new)
+            rows = transactions.create(record.id, record.node_id, new, planned=plan.written)
             free = plan_transactions.instance_snapshot_names(record.id).not_promised(post.name)
             try:
                 outcome = await self._host.commit(

@@ -11,7 +11,7 @@ from msgspec import Struct
 
 from incus_actors.domain.instances import DEVICE_TYPES
 from incus_actors.model.transaction import Guard, Statement, Transaction, Value, joined
-from incus_actors.state.transactions.instances import here
+from incus_actors.state.transactions.instances import here, is_root
 from incus_actors.state.transactions.projects import snapshots_allowed
 from incus_actors.state.transactions.rows import inserts, new_id, options
 
@@ -33,12 +33,15 @@ class NewInstanceSnapshot(Struct, frozen=True):
     stateful: bool = False  #: with what the instance had in its memory
 
 
-#: The root volume of an instance on its member.
-_VOLUME = (
-    "(SELECT v.id FROM storage_volumes v JOIN instances i ON i.name = v.name AND i.project_id = v.project_id"
-    " AND i.node_id = v.node_id WHERE v.type IN (0, 3) AND i.id = ?)"
-)
 _SNAPSHOT = "(SELECT id FROM instances_snapshots WHERE instance_id = ? AND name = ?)"
+
+
+def _volume(planned: bool) -> str:
+    """Return SQL for the root volume of an instance on its member; `planned` as in `is_root`."""
+    return (
+        "(SELECT v.id FROM storage_volumes v JOIN instances i ON i.name = v.name AND i.project_id = v.project_id"
+        f" AND i.node_id = v.node_id WHERE {is_root(planned=planned)} AND i.id = ?)"
+    )
 
 
 def none_of(instance_id: int) -> Guard:
@@ -46,13 +49,13 @@ def none_of(instance_id: int) -> Guard:
     return Guard("SELECT COUNT(*) FROM instances_snapshots WHERE instance_id = ?", (instance_id,), ((0,),), "snapshots")
 
 
-def create(instance_id: int, node_id: int, new: NewInstanceSnapshot) -> Transaction:
+def create(instance_id: int, node_id: int, new: NewInstanceSnapshot, *, planned: bool) -> Transaction:
     """Return the rows of a snapshot; their plan comes with them. Statement 0 returns the id. Conflict "moved"; a taken name
     is the error "UNIQUE constraint failed: instances_snapshots.instance_id, instances_snapshots.name"."""
-    return joined(insert(instance_id, new), Transaction((), (here(instance_id, node_id),)))
+    return joined(insert(instance_id, new, planned=planned), Transaction((), (here(instance_id, node_id),)))
 
 
-def insert(instance_id: int, new: NewInstanceSnapshot) -> Transaction:
+def insert(instance_id: int, new: NewInstanceSnapshot, *, planned: bool) -> Transaction:
     """Return the rows of one snapshot of an instance that has its volume. Conflict NO_SNAPSHOTS."""
     key: tuple[Value, ...] = (instance_id, new.name)
     expires_at = new.expires_at or None
@@ -78,7 +81,7 @@ def insert(instance_id: int, new: NewInstanceSnapshot) -> Transaction:
     statements.append(
         Statement(
             "INSERT INTO storage_volumes_snapshots (id, storage_volume_id, name, description, expiry_date, creation_date)"
-            f" VALUES ({new_id('storage_volumes_snapshots')}, {_VOLUME}, ?, ?, ?, ?)",
+            f" VALUES ({new_id('storage_volumes_snapshots')}, {_volume(planned)}, ?, ?, ?, ?)",
             (instance_id, new.name, new.description, expires_at, new.created_at),
         )
     )
@@ -95,13 +98,13 @@ def update(snapshot_id: int, expires_at: str, guards: Sequence[Guard] = ()) -> T
     return Transaction((statement,), (_there(snapshot_id), *guards), TOPICS)
 
 
-def rename(snapshot_id: int, instance_id: int, old: str, new: str) -> Transaction:
+def rename(snapshot_id: int, instance_id: int, old: str, new: str, *, planned: bool) -> Transaction:
     """Return the new name. Conflict "gone"; a taken name is a UNIQUE error."""
     return Transaction(
         (
             Statement("UPDATE instances_snapshots SET name = ? WHERE id = ?", (new, snapshot_id)),
             Statement(
-                f"UPDATE storage_volumes_snapshots SET name = ? WHERE storage_volume_id = {_VOLUME} AND name = ?",
+                f"UPDATE storage_volumes_snapshots SET name = ? WHERE storage_volume_id = {_volume(planned)} AND name = ?",
                 (new, instance_id, old),
             ),
         ),
@@ -110,12 +113,12 @@ def rename(snapshot_id: int, instance_id: int, old: str, new: str) -> Transactio
     )
 
 
-def delete(snapshot_id: int, instance_id: int, name: str) -> Transaction:
+def delete(snapshot_id: int, instance_id: int, name: str, *, planned: bool) -> Transaction:
     """Return the removal of the rows; such as are gone are fine."""
     return Transaction(
         (
             Statement(
-                f"DELETE FROM storage_volumes_snapshots WHERE storage_volume_id = {_VOLUME} AND name = ?",
+                f"DELETE FROM storage_volumes_snapshots WHERE storage_volume_id = {_volume(planned)} AND name = ?",
                 (instance_id, name),
             ),
             Statement("DELETE FROM instances_snapshots WHERE id = ?", (snapshot_id,)),

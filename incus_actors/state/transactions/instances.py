@@ -260,7 +260,16 @@ def restore(instance_id: int, node_id: int, config: Config, devices: Devices) ->
     )
 
 
-def rename(instance_id: int, node_id: int, old_name: str, new_name: str, project_id: int) -> Transaction:
+def is_root(*, planned: bool = True) -> str:
+    """Return the condition that the volume `v`, which has the name of an instance, is its root: not one that a move to another pool brings, or has
+    left. That stays for as long as somebody reads it. `planned`: the database has plans."""
+    idle = " AND NOT EXISTS (SELECT 1 FROM plans WHERE volume_id = v.id)" if planned else ""
+    return f"v.type IN (0, 3){idle}"
+
+
+def rename(
+    instance_id: int, node_id: int, old_name: str, new_name: str, project_id: int, *, planned: bool
+) -> Transaction:
     """Return the rename of an instance and its volume. Conflict "moved"; a taken name is a UNIQUE error. Its next start fills in the
     templates for that, unless it has others to fill in."""
     return Transaction(
@@ -272,7 +281,8 @@ def rename(instance_id: int, node_id: int, old_name: str, new_name: str, project
                 (instance_id,),
             ),
             Statement(
-                "UPDATE storage_volumes SET name = ? WHERE name = ? AND type IN (0, 3) AND project_id = ? AND node_id = ?",
+                "UPDATE storage_volumes AS v SET name = ? WHERE name = ? AND project_id = ? AND node_id = ?"
+                f" AND {is_root(planned=planned)}",
                 (new_name, old_name, project_id, node_id),
             ),
         ),
@@ -281,13 +291,14 @@ def rename(instance_id: int, node_id: int, old_name: str, new_name: str, project
     )
 
 
-def delete(instance_id: int, node_id: int, name: str, project_id: int) -> Transaction:
+def delete(instance_id: int, node_id: int, name: str, project_id: int, *, planned: bool) -> Transaction:
     """Return the removal of all rows of an instance. Conflict "moved" (somebody else has it, or it is gone)."""
     return Transaction(
         (
             Statement("DELETE FROM instances WHERE id = ?", (instance_id,)),
             Statement(
-                "DELETE FROM storage_volumes WHERE name = ? AND type IN (0, 3) AND project_id = ? AND node_id = ?",
+                "DELETE FROM storage_volumes AS v WHERE name = ? AND project_id = ? AND node_id = ?"
+                f" AND {is_root(planned=planned)}",
                 (name, project_id, node_id),
             ),
         ),

@@ -12,7 +12,7 @@ from typing import Final
 from incus_actors.domain.leases.leases import SHARED
 from incus_actors.domain.leases.takeover import MAY_HAVE
 from incus_actors.model.transaction import Guard, Statement, Transaction, Value
-from incus_actors.state.transactions.instances import eligible_guard, here
+from incus_actors.state.transactions.instances import eligible_guard, here, is_root
 from incus_actors.state.transactions.storage import LEFT_PREFIX
 
 TOPIC: Final = "leases"
@@ -25,8 +25,8 @@ _STANDING = (
     " LEFT JOIN ha_instances h ON h.instance_id = i.id WHERE i.id = ?"
 )
 _ROOT = (
-    "type IN (0, 3) AND name = (SELECT name FROM instances WHERE id = ?)"
-    " AND project_id = (SELECT project_id FROM instances WHERE id = ?)"
+    f"{is_root()} AND v.name = (SELECT name FROM instances WHERE id = ?)"
+    " AND v.project_id = (SELECT project_id FROM instances WHERE id = ?)"
 )
 
 
@@ -273,7 +273,7 @@ def _is_current(instance_id: int, target: int) -> Guard:
 def _has_pool(instance_id: int, owner: int, target: int) -> Guard:
     sql = (
         "SELECT COUNT(*) FROM storage_volumes v JOIN storage_pools_nodes s ON s.storage_pool_id = v.storage_pool_id"
-        f" WHERE s.node_id = ? AND s.state = 1 AND v.node_id = ? AND v.{_ROOT}"
+        f" WHERE s.node_id = ? AND s.state = 1 AND v.node_id = ? AND {_ROOT}"
     )
     return Guard(sql, (target, owner, instance_id, instance_id), ((1,),), "pool")
 
@@ -284,7 +284,9 @@ def _give(
     key: tuple[Value, ...] = (target, owner)
     kept = "" if came_from is None else ", came_from = excluded.came_from"
     return (
-        Statement(f"UPDATE storage_volumes SET node_id = ? WHERE node_id = ? AND {_ROOT}", (*key, *(instance_id,) * 2)),
+        Statement(
+            f"UPDATE storage_volumes AS v SET node_id = ? WHERE node_id = ? AND {_ROOT}", (*key, *(instance_id,) * 2)
+        ),
         *(Statement("UPDATE storage_volumes SET node_id = ? WHERE node_id = ? AND id = ?", (*key, v)) for v in volumes),
         Statement("UPDATE instances SET node_id = ? WHERE id = ?", (target, instance_id)),
         Statement(

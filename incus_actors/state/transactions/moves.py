@@ -11,7 +11,7 @@ from msgspec import Struct
 
 from incus_actors.model.transaction import Guard, Statement, Transaction, Value
 from incus_actors.state.transactions import leases, plans
-from incus_actors.state.transactions.instances import InstanceChange, eligible_guard, here, replace_settings
+from incus_actors.state.transactions.instances import InstanceChange, eligible_guard, here, is_root, replace_settings
 from incus_actors.state.transactions.plans import NewPlan
 from incus_actors.state.transactions.projects import never_refused, snapshots_allowed
 from incus_actors.state.transactions.rows import new_id
@@ -36,7 +36,7 @@ def switch_shared(
     """Return the move of an instance whose files are the same on both members, with attached `volumes`. Conflicts: "moved", "placement"."""
     key: tuple[Value, ...] = (target, node_id, instance_id, instance_id)
     root = (
-        "UPDATE storage_volumes SET node_id = ? WHERE node_id = ? AND type IN (0, 3)"
+        f"UPDATE storage_volumes AS v SET node_id = ? WHERE node_id = ? AND {is_root()}"
         " AND name = (SELECT name FROM instances WHERE id = ?)"
         " AND project_id = (SELECT project_id FROM instances WHERE id = ?)"
     )

@@ -107,7 +107,7 @@ class Tenant:
             *map(Statement, forget),
             Statement("UPDATE instances SET type = ?", (int(case.of == VM),)),
             Statement("UPDATE storage_volumes SET type = ? WHERE name IN ('c1', 'c3')", (3 * (case.of == VM),)),
-            *snapshot_transactions.insert(one.id, snapshot).statements,
+            *snapshot_transactions.insert(one.id, snapshot, planned=True).statements,
             Statement("UPDATE images SET type = ?", (int(case.of == VM),)),
             *self._instance(OTHER, case),
             *self._instance(ONE, HARMLESS_CASE),

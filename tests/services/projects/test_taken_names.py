@@ -6,9 +6,11 @@ import asyncio
 import shutil
 
 import pytest
+from instance_kit import ignore
 
+from incus_actors.drivers.base import DriverError
 from incus_actors.errors import ApiError
-from incus_actors.model.instances import InstanceSnapshotsPost
+from incus_actors.model.instances import InstancePost, InstanceSnapshotsPost
 from incus_actors.model.volumes import SnapshotsPost, VolumePost, VolumesPost
 from incus_actors.state.queries import plans as plan_queries
 
@@ -77,3 +79,31 @@ async def test_an_instance_without_its_volume_is_renamed_and_removed(machine):
     await machine.instances.life.rename("default", "c1", "c2")
     await machine.instances.life.delete("default", "c2")
     assert not plan_queries.plans(machine.database)
+
+
+async def test_what_a_move_to_another_pool_has_left_is_not_the_instances(machine, monkeypatch):
+    """A reader keeps it. Its row was renamed or deleted with the instance, and its files stayed for good, counted by nobody."""
+    cases, remove = machine.instances, machine.storage.delete_volume
+    await machine.add_pool("fast")
+
+    async def read_there(volume):
+        if volume.pool.name == "local":
+            raise DriverError("is being read")
+        await remove(volume)
+
+    def rows():
+        found = machine.database.query(
+            "SELECT v.name, p.name, (SELECT COUNT(*) FROM storage_volumes_snapshots WHERE storage_volume_id = v.id)"
+            " FROM storage_volumes v JOIN storage_pools p ON p.id = storage_pool_id WHERE type = 0 ORDER BY v.id"
+        )
+        return [tuple(row) for row in found]
+
+    monkeypatch.setattr(machine.storage, "delete_volume", read_there)
+    move = await cases.moves.check("default", "c1", InstancePost(migration=True, pool="fast"), "")
+    await cases.moves.move(move, ignore)
+    await cases.snapshots.create("default", "c1", InstanceSnapshotsPost(name="s"))
+    await cases.life.rename("default", "c1", "c2")
+    assert rows() == [("c1", "local", 0), ("c2", "fast", 1)]
+    await machine.execute("UPDATE storage_volumes SET name = 'c2' WHERE type = 0")
+    await cases.life.delete("default", "c2")
+    assert rows() == [("c2", "local", 0)]

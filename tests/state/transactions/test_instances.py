@@ -111,9 +111,9 @@ def test_only_the_member_that_has_it_changes_it(state):
     for transaction in (
         tx.set_keys(1, 2, {"user.x": "1"}),
         tx.update(1, 2, CHANGE),
-        tx.rename(1, 2, "c1", "c2", 1),
-        tx.delete(1, 2, "c1", 1),
-        tx.delete(99, 1, "c1", 1),
+        tx.rename(1, 2, "c1", "c2", 1, planned=True),
+        tx.delete(1, 2, "c1", 1, planned=True),
+        tx.delete(99, 1, "c1", 1, planned=True),
     ):
         assert state.run(transaction).label == "moved"
 
@@ -121,10 +121,12 @@ def test_only_the_member_that_has_it_changes_it(state):
 def test_rename_and_delete_take_the_volume_along(state):
     state.run(tx.create(NEW))
     state.run(tx.create(replace(NEW, name="c2")))
-    assert state.run(tx.rename(1, 1, "c1", "c2", 1)).error.startswith("UNIQUE constraint failed: instances.")
-    assert state.run(tx.rename(1, 1, "c1", "c3", 1)).applied
+    assert state.run(tx.rename(1, 1, "c1", "c2", 1, planned=True)).error.startswith(
+        "UNIQUE constraint failed: instances."
+    )
+    assert state.run(tx.rename(1, 1, "c1", "c3", 1, planned=True)).applied
     assert queries.volume_pools(state.database, 1) == {("default", "c3"): "local", ("default", "c2"): "local"}
-    assert state.run(tx.delete(1, 1, "c3", 1)).applied
+    assert state.run(tx.delete(1, 1, "c3", 1, planned=True)).applied
     assert queries.volume_pools(state.database, 1) == {("default", "c2"): "local"}
     for table in ("instances_config", "instances_devices", "instances_profiles"):
         assert state.database.scalar(f"SELECT COUNT(*) FROM {table} WHERE instance_id = 1") == 0

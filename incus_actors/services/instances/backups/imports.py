@@ -47,6 +47,7 @@ from incus_actors.services.projects import guard as project_guard
 from incus_actors.services.storage import uploads
 from incus_actors.services.storage.backup_store import BackupStore
 from incus_actors.state.queries import instances as queries
+from incus_actors.state.queries import plans as plan_queries
 from incus_actors.state.queries.instances import InstanceRecord
 from incus_actors.state.transactions import instance_snapshots as transactions
 
@@ -193,7 +194,12 @@ class InstanceImportService:
         await on_pool(_write_notes, driver.volume_path(volume), trees, index)
         instance_id = await self._creator.adopt(checked, origin, caller)
         if index.snapshots:
-            await host.commit(joined(*(transactions.insert(instance_id, one) for one in index.snapshots)))
+            await host.commit(self._snapshot_rows(instance_id, index))
+
+    def _snapshot_rows(self, instance_id: int, index: InstanceIndex) -> Transaction:
+        planned = plan_queries.there(self._host.database())
+        rows = (transactions.insert(instance_id, one, planned=planned) for one in index.snapshots)
+        return joined(Transaction((), topics=transactions.TOPICS), *rows)
 
     def _checked(
         self, project: str, name: str, pool: str, index: InstanceIndex, target: str = "", *, type_: str = ""
@@ -262,10 +268,7 @@ class InstanceImportService:
         self, archive: Archive | ArrivingArchive, index: InstanceIndex, record: InstanceRecord, volume: VolumeSpec
     ) -> Transaction:
         """Bring the files with those of the snapshots; return what is known of these."""
-        rows = joined(
-            Transaction((), topics=transactions.TOPICS),
-            *(transactions.insert(record.id, snapshot) for snapshot in index.snapshots),
-        )
+        rows = self._snapshot_rows(record.id, index)
         self._host.check(rows.guards)
         form = index.backend if index.optimized else BACKUP
         message = ReceiveVolume(volume, form, _items(archive, index))

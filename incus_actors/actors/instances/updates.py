@@ -22,17 +22,19 @@ from incus_actors.actors.storage.messages import ActivateVolume, ResizeVolume
 from incus_actors.actors.storage.open_files import limit_of
 from incus_actors.domain.instance_config import DISK_SIZE, parse_size
 from incus_actors.domain.instances import check_hotplug, check_state_kept, root_disk
+from incus_actors.domain.project_limits import larger
 from incus_actors.drivers.base import DriverError, RunStatus
 from incus_actors.drivers.storage.sizes import own_size
 from incus_actors.errors import ApiError, BadRequestError, MemberError, NotFoundError
 from incus_actors.model.transaction import Transaction, joined
 from incus_actors.state.queries import instances as queries
-from incus_actors.state.queries import plans
+from incus_actors.state.queries import plans, projects
 from incus_actors.state.queries.instances import InstanceRecord
 from incus_actors.state.transactions import instances as transactions
 
 _log = logging.getLogger(__name__)
 
+_KEPT = ("limits.memory", "limits.processes")  #: of which a container can't be made to give back what it uses
 _TOGETHER = ("security.syscalls.", ("security.csm", "security.secureboot"))  #: keys of which some exclude others
 
 
@@ -59,7 +61,8 @@ class Updates:
             await self._system().ref(STORAGE_PATH).ask(ActivateVolume(volume), deadline_s=60)
 
     async def apply(self, before: InstanceRecord, message: Update) -> None:
-        """First the machine, then the rows; when the rows can't be changed, the machine goes back. Raises ApiError."""
+        """First the machine, then the rows; when the rows can't be changed, the machine goes back. But more of what its project counts it gets
+        after them: what it has used by then it would keep. Raises ApiError."""
         devices = {name: dict(device) for name, device in message.devices.items()}
         whole = (message.config, devices)
         change, keys = await nics.with_volatile_change(self._host, self._system(), before, message.change, whole)
@@ -70,15 +73,16 @@ class Updates:
             check_state_kept(before.name, before.expanded_devices, devices)
         free = await nics.check_change(self._host, before, after)
         running = self._host.status(before) in (RunStatus.RUNNING, RunStatus.FROZEN)
+        first = self._not_raised(before, after) if running else after
         if running:
             check_hotplug(before.expanded_devices, message.devices)
-            await self._follow_or_back(before, after)
-        besides, grows = message.besides, self._grows_for_good(before, after)
-        if not grows:
-            await self._resize_root(before, after)
-        elif not self._has_other_size(before):  # others may take the room first
+            await self._follow_or_back(before, first)
+        besides, grows = message.besides, self._grows_counted(before, after)
+        if grows and not self._has_other_size(before):  # others may take the room first
             besides = joined(besides, Transaction(transactions.note_disk_sizes({before.id: _root_size(before)})))
         try:
+            if not grows:
+                await self._resize_root(before, after)
             await nics.commit_change(
                 self._host,
                 (before, after),
@@ -86,28 +90,50 @@ class Updates:
                 lambda guards: joined(transactions.update(before.id, before.node_id, change, guards), besides),
             )
         except ApiError:
-            if not grows:
-                await self._resize_root(after, before)
-            if running:
-                await self._follow(self.profiles.wanted(before))
+            try:
+                if running:
+                    await self._follow(self.profiles.wanted(before))
+            finally:
+                if not grows:
+                    await self._resize_root(after, before)
             raise
-        problem = await self.settle_disk(after) if grows else ""
-        if not grows and _root_size(before) != _root_size(after) and self._has_other_size(before):  # it has that now
-            await self._host.commit(transactions.set_keys(before.id, before.node_id, {DISK_SIZE: None}))
-        if running:
-            self.profiles.took(after)
-            self._host.guests.changed(after)
-            await self._note_nics(after)
-        await self._note_held(after)
+        problem = await self._saved(before, first, after, grows=grows, running=running)
         if running and self._host.record(before.id).layers != message.layers:  # they changed while the message waited
             await self.follow_profiles(before.id, (), stopping=False)
         if problem:
             raise MemberError(f"Saved, but the root disk has not grown yet: {problem}")
 
-    def _grows_for_good(self, before: InstanceRecord, after: InstanceRecord) -> bool:
-        """Whether a disk that can't shrink again is to grow, in a project that limits its disks."""
+    async def _saved(
+        self, before: InstanceRecord, first: InstanceRecord, after: InstanceRecord, *, grows: bool, running: bool
+    ) -> str:
+        """Do what comes after the rows; the machine has got `first`. Return as `settle_disk`. Raises ApiError."""
+        problem = await self.settle_disk(after) if grows else ""
+        if not grows and _root_size(before) != _root_size(after) and self._has_other_size(before):  # it has that now
+            await self._host.commit(transactions.set_keys(before.id, before.node_id, {DISK_SIZE: None}))
+        if running:
+            self.profiles.took(first)
+            if first != after:
+                await self._follow(self.profiles.wanted(after))
+                self.profiles.took(after)
+            self._host.guests.changed(after)
+            await self._note_nics(after)
+        await self._note_held(after)
+        return problem
+
+    def _not_raised(self, before: InstanceRecord, after: InstanceRecord) -> InstanceRecord:
+        """Return what a container becomes, with no more memory and processes than it has, where its project counts them."""
+        project = projects.project(self._host.database(), before.project)
+        old, new = before.expanded_config, dict(after.expanded_config)
+        counted = project.config if project is not None and before.type == "container" else {}
+        for key in _KEPT:
+            if counted.get(key) and key in old and larger(key, old[key], new.get(key, "")) != old[key]:
+                new[key] = old[key]
+        return replace(after, expanded_config=new)
+
+    def _grows_counted(self, before: InstanceRecord, after: InstanceRecord) -> bool:
+        """Whether the root disk is to grow, in a project that limits its disks."""
         old, new = (self._host.volume_of(record) for record in (before, after))
-        return new.is_disk and own_size(new) > own_size(old) and limit_of(self._host, new) is not None
+        return own_size(new) > own_size(old) and limit_of(self._host, new) is not None
 
     def _is_leaving(self, record: InstanceRecord) -> bool:
         """Whether its volume is on its way to another place, with the size that it had."""

@@ -287,3 +287,29 @@ async def test_a_device_that_names_what_is_not_there_is_404_as_in_incus(machine)
     async with served(machine) as api:
         for device, status in (({**disk, "pool": "local"}, 404), ({**disk, "pool": "no"}, 404), (nic, 404), ({}, 500)):
             assert (await api("PATCH", "/1.0/instances/c1", {"devices": {"d": device}}))[0] == status
+
+
+async def test_a_container_gets_more_only_when_that_counts_and_keeps_nothing_of_a_failed_change(machine, monkeypatch):
+    """It used the room before its rows lost it to another one, and had more memory though its disk refused to shrink."""
+    life, given = machine.instances.life, []
+    await machine.create("c1", source=NOTHING, devices=root("5MiB"), config={"limits.memory": "64MiB"}, start=True)
+    await limit(machine, limits__memory="1GiB")
+
+    async def apply_limits(spec) -> None:
+        given.append(
+            (spec.config["limits.memory"], machine.config("c1")["limits.memory"], spec.config.get("limits.cpu"))
+        )
+
+    async def resize_volume(_volume, size: int) -> None:
+        if size < 5 << 20:
+            raise MemberError("more is in it")
+        assert life.record("default", "c1").devices["root"]["size"] == f"{size >> 20}MiB"
+
+    monkeypatch.setattr(machine.driver, "apply_limits", apply_limits)
+    monkeypatch.setattr(machine.storage, "resize_volume", resize_volume)
+    more = {"limits.memory": "900MiB", "limits.cpu": "1"}
+    with pytest.raises(MemberError, match="more is in it"):
+        await life.patch("default", "c1", InstancePatch(config=more, devices=root("1MiB")))
+    assert given == [("64MiB", "64MiB", "1"), ("64MiB", "64MiB", None)]
+    await life.patch("default", "c1", InstancePatch(config=more, devices=root("10MiB")))
+    assert given[2:] == [("64MiB", "64MiB", "1"), ("900MiB", "900MiB", "1")]

@@ -107,14 +107,15 @@ class ImageAliasService:
         """Change description or target. Raises PreconditionFailedError."""
 
         async def attempt() -> str:
-            alias_id = self._record(project, name).id
-            guard = unchanged.since_now(self._host.database(), unchanged.IMAGE_ALIAS, alias_id)
+            found = self._record(project, name)
+            guard = unchanged.since_now(self._host.database(), unchanged.IMAGE_ALIAS, found.id)
             alias = self.get(project, name)
             if expect is not None:
                 expect(editable(alias))
             record = find_record(self._host.database(), project, alias.target if patch.target is None else patch.target)
             description = alias.description if patch.description is None else patch.description
-            await commit(self._host, transactions.update_alias(alias_id, description, record.id, guard), name)
+            change = transactions.update_alias(found.id, name, found.project_id, description, record.id, guard)
+            await commit(self._host, change, name)
             return record.image.fingerprint
 
         target = await until_unchanged(attempt)

@@ -251,11 +251,9 @@ def _alias_free(name: str, project_id: int) -> Guard:
     return Guard(sql, (name, project_id), ((0,),), "exists")
 
 
-def _alias_is(alias_id: int) -> Guard:
-    return Guard("SELECT COUNT(*) FROM images_aliases WHERE id = ?", (alias_id,), ((1,),), "gone")
-
-
-def update_alias(alias_id: int, description: str, image_id: int, *guards: Guard) -> Transaction:
+def update_alias(
+    alias_id: int, name: str, project_id: int, description: str, image_id: int, *guards: Guard
+) -> Transaction:
     """Return the change of an alias. Conflicts: "gone" (alias or image), those of `guards`."""
     return Transaction(
         (
@@ -264,7 +262,7 @@ def update_alias(alias_id: int, description: str, image_id: int, *guards: Guard)
                 (description, image_id, alias_id),
             ),
         ),
-        (_alias_is(alias_id), _image_exists(image_id), *guards),
+        (_alias_has(alias_id, name, project_id), _image_exists(image_id), *guards),
         TOPICS,
     )
 

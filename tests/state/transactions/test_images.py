@@ -83,7 +83,8 @@ def test_aliases(state):
     assert state.run(tx.create_alias("a", "d", 1, 1)).applied
     assert state.run(tx.create_alias("a", "d", 2, 1)).label == "exists"
     assert state.run(tx.create_alias("b", "d", 9, 1)).label == "gone"
-    assert state.run(tx.update_alias(1, "new", 2)).applied
+    assert state.run(tx.update_alias(1, "a", 1, "new", 2)).applied
+    assert state.run(tx.update_alias(1, "z", 1, "other", 1)).label == "gone"
     assert queries.alias(state.database, "default", "a").alias.target == "cd" * 32
     assert state.run(tx.create_alias("b", "", 1, 1)).applied
     assert state.run(tx.rename_alias(1, "a", "b", 1)).label == "exists"

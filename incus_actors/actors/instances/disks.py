@@ -30,6 +30,7 @@ from incus_actors.state.queries import volumes as queries
 from incus_actors.state.queries.projects import owner_id
 from incus_actors.state.queries.volumes import VolumeRow
 from incus_actors.state.reader import Reader
+from incus_actors.state.transactions.plans import TOPIC as PLANS
 
 with lazy.imports():
     from incus_actors.domain.networks.nics import check_names
@@ -230,29 +231,49 @@ def spec_of(host: Host, row: VolumeRow) -> VolumeSpec:
     )
 
 
+def check_left_alone(host: Host, row: VolumeRow) -> None:
+    """Raise BadRequestError, for work on an instance that takes a volume along, while that gets other files or another place."""
+    if row.id in host.replaced_volumes or plan_queries.refreshes(host.database(), "volume", row.id):
+        raise BadRequestError(f'Its volume "{row.name}" is being restored or refreshed')
+    if row.id in host.leaving_volumes or row.phase:
+        raise BadRequestError(f'Its volume "{row.name}" is being changed')
+
+
 def check_same(host: Host, row: VolumeRow, snapshot: str) -> None:
     """Raise ApiError unless the place of a volume is still its own, and what is to be read there is whole: others say how long ago it was found."""
     now = queries.by_id(host.database(), row.id)
     if now is None or now.phase or not now.is_where(row):
         raise ConflictError(f'Volume "{row.name}" has been renamed, moved or deleted meanwhile')
-    if not snapshot:
-        _check_whole(host, row)
-
-
-def _check_whole(host: Host, row: VolumeRow) -> None:
-    database = host.database()
-    record = None if row.type == "custom" else instance_queries.find(database, row.project, row.name)
-    if plan_queries.refreshes(database, *(("volume", row.id) if record is None else ("instance", record.id))):
+    if not snapshot and plan_queries.refreshes(host.database(), *_subject(host, row)):
         raise BadRequestError(f'Volume "{row.name}" is being refreshed')
+
+
+def _subject(host: Host, row: VolumeRow) -> tuple[str, int]:
+    """Return what the plan is about that refreshes a volume."""
+    record = None if row.type == "custom" else instance_queries.find(host.database(), row.project, row.name)
+    return ("volume", row.id) if record is None else ("instance", record.id)
 
 
 @contextlib.contextmanager
 def reading(host: Host, row: VolumeRow, snapshot: str) -> Iterator[None]:
     """Read a volume, or a snapshot, by its place in this block. Raises as `check_same`; also afterwards, if a refresh has begun under the reader."""
     check_same(host, row, snapshot)
-    yield
-    if not snapshot and not host.storage[row.driver].caches_images:  # else it was read as it was at one moment
-        _check_whole(host, row)
+    if snapshot or host.storage[row.driver].caches_images:  # it is read as it was at one moment
+        yield
+        return
+    subject, refreshed = _subject(host, row), False
+
+    def applied(_index: int, topics: frozenset[str]) -> None:
+        nonlocal refreshed  # one may be over long before the reader is
+        refreshed = refreshed or (PLANS in topics and plan_queries.refreshes(host.database(), *subject))
+
+    unsubscribe = host.consensus().subscribe_applied(applied)
+    try:
+        yield
+    finally:
+        unsubscribe()
+    if refreshed:
+        raise BadRequestError(f'Volume "{row.name}" was being refreshed while it was read')
 
 
 async def read_later(

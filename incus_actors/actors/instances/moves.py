@@ -21,6 +21,7 @@ from incus_actors.actors.host import Host
 from incus_actors.actors.instances import live
 from incus_actors.actors.instances.arrivals import ARRIVALS_PATH, SEND, Arrive, Expect
 from incus_actors.actors.instances.departures import Departure, forget_moments, is_torn
+from incus_actors.actors.instances.disks import check_left_alone
 from incus_actors.actors.instances.host_stop import note_asked, timeout_of, was_asked
 from incus_actors.actors.instances.kept_backups import LeavingBackups, TakeBackups, leaving, offered
 from incus_actors.actors.instances.messages import Settle, Stop
@@ -40,7 +41,7 @@ from incus_actors.model.architectures import number_of
 from incus_actors.model.transaction import NOTHING, Transaction, joined
 from incus_actors.state.queries import instance_snapshots as snapshot_queries
 from incus_actors.state.queries import instances as queries
-from incus_actors.state.queries import leases, plans
+from incus_actors.state.queries import leases
 from incus_actors.state.queries import volumes as volume_queries
 from incus_actors.state.queries.attached import AttachedVolumes, going
 from incus_actors.state.queries.instances import InstanceRecord
@@ -336,10 +337,7 @@ def check_attached(host: Host, record: InstanceRecord) -> None:
     """Raise BadRequestError while a volume that would go along gets other files, whose way back would stay here, or another place. From now on none does
     (`VolumeTools.replacing`, `leaving`)."""
     for row in AttachedVolumes(host.database()).of(record).volumes:
-        if row.id in host.replaced_volumes or plans.refreshes(host.database(), "volume", row.id):
-            raise BadRequestError(f'Its volume "{row.name}" is being restored or refreshed')
-        if row.id in host.leaving_volumes or row.phase:
-            raise BadRequestError(f'Its volume "{row.name}" is being changed')
+        check_left_alone(host, row)
 
 
 def change_of(host: Host, record: InstanceRecord, devices: dict[str, dict[str, str]]) -> InstanceChange:

@@ -100,7 +100,7 @@ class SnapshotPlans:
         return (
             Kind(
                 "instance_snapshot.create",
-                (Step("rows", undo=self._forget), Step("files", self._make, self._undo_make)),
+                (Step("rows", self._attached.check, self._forget), Step("files", self._make, self._undo_make)),
             ),
             Kind(
                 "instance_snapshot.delete",
@@ -181,6 +181,7 @@ class SnapshotPlans:
 
     async def _stop(self, work: Work) -> None:
         """Kill it: what it would still write is lost anyway."""
+        await self._attached.check(work)
         await ask_instance(self._system, work.subject_id, Settle())
         if self._runs(self._host.record(work.subject_id)):
             await ask_instance(self._system, work.subject_id, Stop(force=True, keep_power=True, by_plan=True))

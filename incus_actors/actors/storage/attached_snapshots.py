@@ -12,7 +12,7 @@ from itertools import count
 from typing import Final
 
 from incus_actors.actors.host import Host
-from incus_actors.actors.instances.disks import spec_of
+from incus_actors.actors.instances.disks import check_left_alone, spec_of
 from incus_actors.actors.plans.kinds import Work
 from incus_actors.actors.storage.growth import check_fits
 from incus_actors.actors.storage.messages import CreateSnapshot, DeleteSnapshot, RestoreSnapshot
@@ -51,6 +51,7 @@ async def to_create(host: Host, record: InstanceRecord, name: str) -> dict[str, 
     for volume in [
         one for one in attached.changeable(record, record.expanded_devices) if not attached.others(record, one)
     ]:
+        check_left_alone(host, volume)  # else the undoing would wait for that
         taken = {one.name for one in _snapshots(host, volume)}
         free = next(one for number in count() if (one := f"{name}-{number}" if number else name) not in taken)
         await host.check_new_snapshot(spec_of(host, volume), free, ())
@@ -106,6 +107,14 @@ class AttachedSteps:
         self._host = host
         self._ask = ask
 
+    async def check(self, work: Work) -> None:
+        """Raise BadRequestError while something else is done to one of the volumes, or to their snapshots. From now on nothing begins
+        (`VolumeTools.replacing`, `leaving`; `volume_stays`)."""
+        for volume, _ in self._named(work):
+            check_left_alone(self._host, volume)
+            if any(one.phase for one in _snapshots(self._host, volume)):
+                raise BadRequestError(f'Its volume "{volume.name}" is busy with a snapshot')
+
     async def create(self, work: Work, snapshot: InstanceSnapshotRow) -> Transaction | None:
         """Make the files and return the rows: nobody sees one of them before all are whole. Raises ApiError."""
         rows = []
@@ -130,6 +139,8 @@ class AttachedSteps:
     async def delete(self, work: Work) -> Transaction | None:
         """Remove the files, and return the removal of the rows. Raises ApiError."""
         found = self._old(work)
+        for volume, _ in found:
+            check_left_alone(self._host, volume)
         for volume, its in found:
             await self._ask(DeleteSnapshot(spec_of(self._host, volume), its.name))
         return joined(*(transactions.delete_snapshot(its.id) for _, its in found)) if found else None

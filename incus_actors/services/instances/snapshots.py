@@ -340,7 +340,10 @@ class InstanceSnapshotService:
                 await disks.look(self._host, project, now.expanded_devices, after.expanded_devices)
                 free = Transaction((), await nics.check_change(self._host, now, after))
                 here = joined(instance_transactions.still_here(record.id, record.node_id), room, free)
-                await self._plans.begin(plan, here, plan_transactions.snapshots_alone(record.id))
+                # The plan goes by the name, and only this one was checked
+                alone, same = plan_transactions.snapshots_alone(record.id), transactions.is_named(found.id, found.name)
+                gone = NotFoundError(f"Snapshot {name}/{found.name} does not exist")
+                await self._plans.begin(plan, here, alone, same, refusals={"gone": gone})
 
             await until_unchanged(begin)
             problem = await self._run(plan)

@@ -218,14 +218,16 @@ class VolumeTools:
         """Give a volume other files in this block, while no instance has it: what that wrote would be lost. Raises MemberError."""
         if self.is_in_use(row):
             raise MemberError(f"Cannot {how} custom volume used by running instances")
-        self._check_no_move(row, how)
+        self._check_instances(row, how)
         self.host.replaced_volumes[row.id] += 1
         try:
             yield
         finally:
             self.host.replaced_volumes -= Counter([row.id])
 
-    def _check_no_move(self, row: VolumeRow, how: str) -> None:
+    def _check_instances(self, row: VolumeRow, how: str) -> None:
+        if plan_queries.with_volume(self.host.database(), row.id):
+            raise BadRequestError(BUSY)
         for use in queries.uses(self.host.database(), pool=row.pool).of(row):
             plan = plan_queries.about(self.host.database(), "instance", use.id) if use.kind == "instance" else None
             if plan is not None and plan.kind == "instance.move":
@@ -235,7 +237,7 @@ class VolumeTools:
     def leaving(self, row: VolumeRow) -> Iterator[None]:
         """Take a volume from its place in this block, or begin the plan for that: no instance is given it meanwhile. Raises as `check_unused`."""
         self.check_unused(row)
-        self._check_no_move(row, "rename or move")
+        self._check_instances(row, "rename or move")
         self.host.leaving_volumes.add(row.id)
         try:
             yield

@@ -30,6 +30,9 @@ SUBJECTS: Final = (
 _SINCE_SCHEMA: Final = {"storage_pool": 9, "network": 9, "backup": 10}  #: the others came with the table
 #: The step of a plan that is over: its row only says, to the operation that waits for it, what came of it.
 ENDED: Final = "(ended)"
+#: The condition that a plan about an instance, or its snapshot, works on the volume whose id is the parameter, too: it has "[id, " in a detail
+#: (actors/storage/attached_snapshots.py), as no name can. Not every SQLite reads JSON.
+WITH_VOLUME: Final = "(kind LIKE 'instance%' AND instr(details, '[' || ? || ', ') > 0)"
 
 
 class PlanRow(Struct, frozen=True):
@@ -100,6 +103,11 @@ def refreshes(db: Reader, subject: str, subject_id: int) -> bool:
     and their sender says for how long."""
     plan = about(db, subject, subject_id)
     return plan is not None and plan.kind == f"{subject}.refresh"
+
+
+def with_volume(db: Reader, volume_id: int) -> bool:
+    """Return whether a volume gets a snapshot, loses one or goes back to one together with its instance."""
+    return bool(_load(db, WITH_VOLUME, (volume_id,)))
 
 
 def phases(db: Reader, subject: str) -> dict[int, Phase]:

@@ -304,7 +304,7 @@ def instance_backups(db: Reader, instance_id: int | None = None) -> dict[int, li
         "SELECT i.id, b.id, b.storage_volume_id, b.name, b.creation_date, b.expiry_date, b.volume_only,"
         " b.optimized_storage FROM storage_volumes_backups b JOIN storage_volumes v ON v.id = b.storage_volume_id"
         " JOIN instances i ON i.name = v.name AND i.project_id = v.project_id AND i.node_id = v.node_id"
-        f" WHERE v.type = 0 AND {'1' if instance_id is None else 'i.id = ?'} ORDER BY b.id",
+        f" WHERE v.type IN (0, 3) AND {'1' if instance_id is None else 'i.id = ?'} ORDER BY b.id",
         () if instance_id is None else (instance_id,),
     ):
         times = moment(row[4]) or ZERO_TIME, moment(row[5])

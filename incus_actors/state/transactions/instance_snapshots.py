@@ -132,5 +132,10 @@ def still_there(snapshot_id: int) -> Transaction:
     return Transaction((), (_there(snapshot_id),))
 
 
+def is_named(snapshot_id: int, name: str) -> Guard:
+    """The name still means this snapshot. Conflict "gone"."""
+    return Guard("SELECT name FROM instances_snapshots WHERE id = ?", (snapshot_id,), ((name,),), "gone")
+
+
 def _there(snapshot_id: int) -> Guard:
     return Guard("SELECT COUNT(*) FROM instances_snapshots WHERE id = ?", (snapshot_id,), ((1,),), "gone")

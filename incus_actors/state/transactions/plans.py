@@ -13,7 +13,7 @@ import msgspec
 from msgspec.structs import replace
 
 from incus_actors.model.transaction import NOTHING, Guard, Statement, Transaction, Value
-from incus_actors.state.queries.plans import ENDED, SUBJECTS, PlanRow
+from incus_actors.state.queries.plans import ENDED, SUBJECTS, WITH_VOLUME, PlanRow
 
 TOPIC: Final = "plans"
 MADE: Final = -1  #: the object that the first statement of the same transaction inserts
@@ -64,9 +64,10 @@ def snapshots_alone(instance_id: int) -> Guard:
 
 
 def volume_stays(volume_id: int) -> Guard:
-    """No plan takes the volume from its place, or brings it snapshots: work on one of those, which goes by names, can begin. Conflict BUSY."""
-    sql = "SELECT COUNT(*) FROM plans WHERE volume_id = ? AND kind <> 'volume.create'"
-    return Guard(sql, (volume_id,), ((0,),), BUSY)
+    """No plan takes the volume from its place, or has it together with an instance, or refreshes it: work on one of its snapshots, which goes by
+    names, can begin. Conflict BUSY."""
+    sql = f"SELECT COUNT(*) FROM plans WHERE (volume_id = ? AND kind <> 'volume.create') OR {WITH_VOLUME}"
+    return Guard(sql, (volume_id, volume_id), ((0,),), BUSY)
 
 
 def volume_snapshots_alone(volume_id: int) -> Guard:

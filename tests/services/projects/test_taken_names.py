@@ -8,11 +8,14 @@ import shutil
 import pytest
 from instance_kit import ignore
 
+from incus_actors.actors.instances import disks
+from incus_actors.actors.storage.attached_snapshots import KEY
 from incus_actors.drivers.base import DriverError
 from incus_actors.errors import ApiError
-from incus_actors.model.instances import InstancePost, InstanceSnapshotsPost
+from incus_actors.model.instances import InstanceBackupsPost, InstancePatch, InstancePost, InstanceSnapshotsPost
 from incus_actors.model.volumes import SnapshotsPost, VolumePost, VolumesPost
 from incus_actors.state.queries import plans as plan_queries
+from incus_actors.state.queries.volumes import instance_backups
 
 from . import test_replaced_volumes as replaced
 from .test_disk_limits import NOTHING, at, root
@@ -21,8 +24,8 @@ from .test_replaced_volumes import held
 machine, pytestmark = replaced.machine, replaced.pytestmark
 
 
-async def refused(doing):
-    with pytest.raises(ApiError, match="busy"):
+async def refused(doing, why="busy"):
+    with pytest.raises(ApiError, match=why):
         async with asyncio.timeout(5):
             await doing
 
@@ -107,3 +110,46 @@ async def test_what_a_move_to_another_pool_has_left_is_not_the_instances(machine
     await machine.execute("UPDATE storage_volumes SET name = 'c2' WHERE type = 0")
     await cases.life.delete("default", "c2")
     assert rows() == [("c2", "local", 0)]
+
+
+async def test_a_restore_goes_back_to_no_other_snapshot_of_the_name_than_the_one_that_was_checked(machine, monkeypatch):
+    snapshots = machine.instances.snapshots
+    for name in "st":
+        await snapshots.create("default", "c1", InstanceSnapshotsPost(name=name))
+    end = await held(monkeypatch, disks, "look", snapshots.restore("default", "c1", "s"))
+    await snapshots.rename("default", "c1", "s", "u")
+    await snapshots.rename("default", "c1", "t", "s")
+    with pytest.raises(ApiError, match="c1/s does not exist"):
+        await end()
+
+
+async def test_nothing_else_is_done_to_a_volume_that_goes_with_a_snapshot_of_its_instance(machine, monkeypatch):
+    """The undoing of a refresh took back the restore that had waited behind it."""
+    snapshots, volumes = machine.instances.snapshots, machine.volumes
+    await machine.instances.life.patch("default", "c1", InstancePatch(config={KEY: "true"}))
+    taking = snapshots.create("default", "c1", InstanceSnapshotsPost(name="t"))
+    end, row = await held(monkeypatch, machine.storage, "create_snapshot", taking), volumes.tools.find(at("v"))
+    await refused(volumes.life.rename(at("v"), VolumePost(name="x")))
+    await refused(volumes.snapshots.create(at("v"), SnapshotsPost(name="t")))
+    await refused(volumes.copies._refreshes.refresh(row, None, replaced.nothing))
+    await end()
+    refreshing = volumes.copies._refreshes.refresh(row, None, replaced.nothing)
+    end = await held(monkeypatch, machine.storage, "clone_tree", refreshing)
+    await refused(snapshots.restore("default", "c1", "t"), "refreshed")
+    await refused(snapshots.create("default", "c1", InstanceSnapshotsPost(name="u")), "refreshed")
+    await end()
+
+
+async def test_who_has_read_a_directory_during_a_refresh_is_told_also_when_that_is_over(machine):
+    row = machine.volumes.tools.find(at("w"))
+    with pytest.raises(ApiError, match="refreshed"), disks.reading(machine.host, row, ""):
+        await machine.volumes.copies._refreshes.refresh(row, None, replaced.nothing)
+
+
+async def test_backups_of_a_machine_are_found_as_those_of_a_container(machine):
+    """Else they went with it to a project that forbids them."""
+    backups = machine.instances.backups
+    await replaced.limit(machine, restricted__backups="allow")
+    await backups.create("default", "c1", backups.check_new("default", "c1", InstanceBackupsPost(name="b")))
+    await machine.execute("UPDATE storage_volumes SET type = 3 WHERE type = 0")
+    assert instance_backups(machine.database)

@@ -13,12 +13,14 @@ from collections.abc import AsyncGenerator, Callable, Iterator, Mapping
 from pathlib import Path, PurePosixPath
 from typing import TYPE_CHECKING
 
+from msgspec.structs import replace
+
 from incus_actors import lazy
 from incus_actors.domain.disk_devices import DRIVES, is_required
 from incus_actors.domain.instance_config import is_true
 from incus_actors.domain.instances import check_each_device, is_root_disk
 from incus_actors.domain.project_rules import disk_root
-from incus_actors.drivers.base import DriverError
+from incus_actors.drivers.base import DriverError, InstanceSpec, RunStatus
 from incus_actors.drivers.storage.sizes import disk_usage
 from incus_actors.drivers.storage.specs import PoolSpec, VolumeSpec
 from incus_actors.errors import ApiError, BadRequestError, ConflictError, MemberError, NotFoundError
@@ -167,6 +169,15 @@ def resolved(host: Host, project: str, devices: Devices, *, of: str = "container
         except BadRequestError as error:
             raise BadRequestError(f'Failed to start device "{name}": {error}') from None
     return found
+
+
+def spec_to_enter(host: Host, record: InstanceRecord) -> InstanceSpec:
+    """Return what the driver needs for commands, files and the console. One that runs has its devices already: what they name by now
+    needn't be there. Raises as `Host.spec`."""
+    if host.status(record) is RunStatus.STOPPED:
+        return host.spec(record)
+    root = {name: device for name, device in record.expanded_devices.items() if is_root_disk(device)}
+    return host.spec(replace(record, expanded_devices=root))
 
 
 def _confined(host: Host, project: str, device: Mapping[str, str]) -> dict[str, str]:

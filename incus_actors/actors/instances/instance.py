@@ -206,7 +206,7 @@ class InstanceActor(Actor):
     async def _start(self, record: InstanceRecord, caller: Caller | None, *, action: str = "instance-started") -> None:
         status = self._host.status(record)
         if status is RunStatus.FROZEN:
-            await self._host.driver.unfreeze(self._host.spec(record))
+            await self._host.driver.unfreeze(self._host.spec_or_less(record))
             self._tell_all("instance-resumed", record, caller)
             return
         if status is RunStatus.RUNNING:
@@ -368,7 +368,7 @@ class InstanceActor(Actor):
         noun = "container" if record.type == "container" else "instance"
         if status is RunStatus.STOPPED:
             raise BadRequestError(f"The {'instance' if message.frozen else noun} isn't running")
-        spec = self._host.spec(record)
+        spec = self._host.spec_or_less(record)
         if message.frozen:
             if status is RunStatus.FROZEN:
                 raise BadRequestError(f"The {noun} is already frozen")

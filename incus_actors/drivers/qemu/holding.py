@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import contextlib
 import os
+import re
 from abc import ABC, abstractmethod
 from collections.abc import AsyncIterator
 from pathlib import Path
@@ -16,7 +17,7 @@ from typing import Any, Final
 from msgspec import Struct
 
 from incus_actors import lazy
-from incus_actors.drivers.base import InstanceSpec
+from incus_actors.drivers.base import DriverError, InstanceSpec
 from incus_actors.drivers.qemu import memory, vsock
 from incus_actors.drivers.qemu.hypervisor import Hypervisor
 from incus_actors.drivers.qemu.layout import Layout
@@ -34,6 +35,7 @@ LEAVING: Final = "leaving"  #: for another member, which may have all of it alre
 ARRIVING: Final = "arriving"  #: from another member, which may still keep it
 PAUSED: Final = 1  #: VIR_DOMAIN_START_PAUSED
 _STATE_PAUSED: Final = 3  #: VIR_DOMAIN_PAUSED
+_STILL_THERE: Final = re.compile(r"domain '.*' (is already|already exists)")
 
 
 class Holding(ABC):
@@ -126,12 +128,23 @@ class Holding(ABC):
     async def _create(self, spec: InstanceSpec, xml: str, saved: SavedMemory | None) -> None:
         """Start QEMU; what it is to have in its memory is there when this returns. Raises DriverError."""
         if saved is None:
-            await self._hypervisor.call(lambda libvirt: libvirt.createXML(xml, 0))
+            await self._create_anew(spec, xml, 0)
             return
         (self._run(spec) / HELD).write_text(str(spec.volume_dir))
-        await self._hypervisor.call(lambda libvirt: libvirt.createXML(xml, PAUSED))
+        await self._create_anew(spec, xml, PAUSED)
         await memory.transfer(self._hypervisor, spec.disk_name, "snapshot-load", saved.file)
         await self._let_go(spec)
+
+    async def _create_anew(self, spec: InstanceSpec, xml: str, flags: int) -> None:
+        """We see the end of a QEMU before libvirtd does, who then still has its domain. Raises DriverError."""
+        try:
+            await self._hypervisor.call(lambda libvirt: libvirt.createXML(xml, flags))
+        except DriverError as error:
+            if not _STILL_THERE.search(str(error)) or self._find(spec) is not None:
+                raise
+            with contextlib.suppress(DriverError):  # it has noticed by now; else the second try says why
+                await self._hypervisor.with_domain(spec.disk_name, lambda domain: domain.destroy())
+            await self._hypervisor.call(lambda libvirt: libvirt.createXML(xml, flags))
 
     async def _go_on(self, running: RunningMachine) -> None:
         """Let a machine go on that nobody holds any more: else somebody reads its disk."""

@@ -16,7 +16,7 @@ from incus_actors.actors.host import STORAGE_PATH, Host, check_usable
 from incus_actors.actors.instances.snapshot_plans import check_whole
 from incus_actors.actors.runtime.system import ActorSystem
 from incus_actors.actors.storage.messages import ActivateVolume, VolumeUsage
-from incus_actors.drivers.base import ProgressReport, RunStatus
+from incus_actors.drivers.base import DriverError, ProgressReport, RunStatus
 from incus_actors.drivers.images.metadata import read_metadata
 from incus_actors.drivers.images.pack import pack
 from incus_actors.drivers.storage.pool_threads import on_pool
@@ -51,8 +51,12 @@ class PublishService:
         async with self._host.packing.turn(caller):
             self._images.aliases.check_free(project, [alias.name for alias in post.aliases])
             record, snapshot = self._found(project, post)
-            async with self._tree(record, snapshot) as volume:
-                return await self._add(record, snapshot, volume, post, report, found, caller)
+            try:
+                async with self._tree(record, snapshot) as volume:
+                    return await self._add(record, snapshot, volume, post, report, found, caller)
+            except (DriverError, OSError):
+                self._found(project, post)  # if it has gone meanwhile, that is the reason
+                raise
 
     async def _add(
         self,

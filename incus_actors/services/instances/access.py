@@ -20,6 +20,7 @@ from typing import Any, BinaryIO, Final
 from msgspec import Struct
 
 from incus_actors.actors.host import Host, check_free, source_of
+from incus_actors.actors.instances.disks import spec_to_enter
 from incus_actors.actors.instances.old_output import EXEC_OUTPUT
 from incus_actors.domain.project_limits import disk_limit
 from incus_actors.drivers import file_access
@@ -89,7 +90,7 @@ class AccessService:
         with self._helpers.one(project, name):
             pool = self._host.volume_of(self._instances.record(project, name)).pool.name
             async with self._instances.mounted(project, name) as record:
-                helper = await self._host.driver.files(self._host.spec(record), command, fields)
+                helper = await self._host.driver.files(spec_to_enter(self._host, record), command, fields)
             try:
                 with self._while_it_stays(record, pool, helper, writes=command != "get"):
                     yield helper
@@ -181,7 +182,7 @@ class AccessService:
             return Console(about, display)
         if self._host.status(record) is RunStatus.STOPPED or record.phase:
             raise BadRequestError("Instance is not running")
-        session = await self._host.driver.console(self._host.spec(record), force=post.force)
+        session = await self._host.driver.console(spec_to_enter(self._host, record), force=post.force)
         self._tell("instance-console", (project, name), caller, type="console")
         if post.width > 0 and post.height > 0:
             session.resize(post.width, post.height)

@@ -14,6 +14,7 @@ from msgspec import Struct
 from msgspec.structs import replace
 
 from incus_actors.actors.host import Host
+from incus_actors.actors.instances.disks import spec_to_enter
 from incus_actors.drivers.base import ExecRequest, ExecSession, InstanceSpec, RunStatus
 from incus_actors.drivers.lxc.raw import environment_in
 from incus_actors.errors import BadRequestError
@@ -83,7 +84,7 @@ class ExecService:
         if any("\0" in text for text in (*post.command, *post.environment, *post.environment.values(), post.cwd)):
             raise BadRequestError("Command and environment must not contain NUL characters")
         environment = environment_of(record.expanded_config, post)
-        spec = self._host.spec(record)
+        spec = spec_to_enter(self._host, record)
         # Whether it is there is found out inside (lxc_helper.go_to): seen from here, HOME could name what is the host's.
         cwd = post.cwd or f"/{environment.get('HOME', '').lstrip('/')}"
         return spec, ExecRequest(

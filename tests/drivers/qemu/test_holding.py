@@ -11,7 +11,7 @@ from typing import Any
 
 import pytest
 
-from incus_actors.drivers.base import InstanceSpec
+from incus_actors.drivers.base import DriverError, InstanceSpec
 from incus_actors.drivers.qemu import memory, vsock
 from incus_actors.drivers.qemu.domain import VSOCK
 from incus_actors.drivers.qemu.holding import Holding
@@ -106,3 +106,26 @@ def test_a_device_of_the_kernels_stays(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(vsock, "ask", lambda _domain, command, _arguments=None: said[command])
     vsock.unplug(None)
     vsock.plug(None)
+
+
+async def test_a_machine_starts_whose_end_libvirtd_has_not_noticed_yet(tmp_path: Path) -> None:
+    """`boot.autorestart` failed so after an instant power-off."""
+    domains = ["old"]
+
+    def create(xml: str, _flags: int) -> None:
+        if domains:
+            raise DriverError("Requested operation is not valid: domain 'v1' is already active")
+        domains.append(xml)
+
+    class Ended(Machine):
+        async def call(self, work: Callable[[Any], object]) -> object:
+            return work(SimpleNamespace(createXML=create))
+
+        def _domain(self) -> Any:
+            return SimpleNamespace(destroy=domains.clear)
+
+        def _find(self, spec: InstanceSpec) -> Any:
+            return None
+
+    await Ended(tmp_path)._create(InstanceSpec("v1", "default", tmp_path, tmp_path, tmp_path), "new", None)
+    assert domains == ["new"]

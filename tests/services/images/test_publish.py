@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import contextlib
 import os
 import tarfile
 from collections.abc import AsyncGenerator, AsyncIterator
@@ -137,3 +138,18 @@ async def test_a_tenant_has_few_programs_at_a_time_that_pack(machine: Machine, m
     leave.set()
     assert {str(error) for error in await asyncio.gather(*doing, return_exceptions=True)} == {"enough"}
     assert most == 5
+
+
+async def test_a_snapshot_that_goes_before_it_is_read_is_not_found(machine: Machine, monkeypatch) -> None:
+    await machine.instances.snapshots.create("default", "c1", InstanceSnapshotsPost(name="s1"))
+    readable = machine.storage.readable
+
+    @contextlib.asynccontextmanager
+    async def late(volume, snapshot):
+        await machine.instances.snapshots.delete("default", "c1", "s1", ROOT)
+        async with readable(volume, snapshot) as path:
+            yield path
+
+    monkeypatch.setattr(machine.storage, "readable", late)
+    with pytest.raises(ApiError, match="Instance_snapshot not found"):
+        await publish(machine, "c1/s1")

@@ -128,3 +128,22 @@ async def test_any_front_door_runs_commands(tmp_path):
         ended = await commands.request("default", "c1", post, ROOT).run(listener)
         assert (ended["return"], ended["output"]["1"].rpartition("/")[2]) == (0, "exec_6bf1.stdout")
         assert machine.instances.access.output("default", "c1", "exec_6bf1.stdout").read_bytes() == b"kept\n"
+
+
+@pytest.mark.skipif(os.geteuid() != 0, reason="unpacks images with owners: run as root")
+async def test_one_that_runs_is_entered_though_its_profile_names_a_missing_volume(tmp_path):
+    async with machines(tmp_path) as (machine,):
+        await machine.add_image()
+        await machine.create(start=True)
+        await machine.execute("INSERT INTO profiles_devices (id, profile_id, name, type) VALUES (99, 1, 'e', 2)")
+        for pair in {"pool": "local", "source": "missing", "path": "/e"}.items():
+            await machine.execute(
+                "INSERT INTO profiles_devices_config (profile_device_id, key, value) VALUES (99, ?, ?)", *pair
+            )
+        await machine.execute(
+            "INSERT INTO projects_config (project_id, key, value) VALUES (1, 'restricted', 'true')", topic="projects"
+        )
+        with pytest.raises(BadRequestError, match='device "e"'):
+            machine.host.spec(machine.host.record(1))
+        spec, _ = machine.instances.commands.prepare("default", "c1", InstanceExecPost(command=["ls"]))
+        assert spec.restricted, "what it writes is still charged to the instance"

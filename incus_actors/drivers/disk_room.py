@@ -9,7 +9,7 @@ from __future__ import annotations
 import asyncio
 import errno
 import os
-from collections.abc import AsyncGenerator, AsyncIterable, Coroutine
+from collections.abc import AsyncGenerator, AsyncIterable, Awaitable, Callable, Coroutine
 from pathlib import Path
 from typing import Any, Final
 
@@ -59,6 +59,11 @@ async def _gathered(chunks: AsyncIterable[bytes]) -> AsyncGenerator[bytes, None]
 async def while_room(work: Coroutine[Any, Any, object], directory: Path) -> None:
     """Await programs that write in `directory` by themselves; they are ended when there is no more room. Raises OSError, and what `work`
     raises."""
+    await while_checked(work, lambda: on_pool(check_room, directory), directory)
+
+
+async def while_checked(work: Awaitable[object], check: Callable[[], Awaitable[None]], directory: Path) -> None:
+    """The same, for as long as `check` raises nothing. Raises what either raises."""
 
     async def outcome() -> Exception | None:
         try:
@@ -70,7 +75,7 @@ async def while_room(work: Coroutine[Any, Any, object], directory: Path) -> None
     running = spawn(outcome(), name=f"write in {directory}")
     try:
         while not running.done():
-            await on_pool(check_room, directory)
+            await check()
             await asyncio.wait({running}, timeout=LOOK_EVERY_S)
         if (failure := running.result()) is not None:
             raise failure

@@ -7,12 +7,15 @@ is neither the old one nor the new one without the snapshot that mends it.
 from __future__ import annotations
 
 import contextlib
+from collections.abc import Awaitable
+from pathlib import Path
 
 from incus_actors.actors.storage.messages import RefreshVolume, UndoRefresh
+from incus_actors.drivers.disk_room import while_checked
 from incus_actors.drivers.storage import trees
 from incus_actors.drivers.storage.backup_trees import set_apart
 from incus_actors.drivers.storage.base import MOMENT, Bounds, Nests, StorageDriver
-from incus_actors.drivers.storage.sizes import check_beside, own_size, room
+from incus_actors.drivers.storage.sizes import check_beside, own_size, room, too_much
 from incus_actors.drivers.storage.specs import VolumeSpec
 
 
@@ -25,7 +28,7 @@ async def refresh(driver: StorageDriver, wish: RefreshVolume) -> None:
     for snapshot in (*wish.snapshots, ""):
         renewing = driver.renewing(volume) if isinstance(driver, Nests) else contextlib.nullcontext()
         async with renewing, set_apart(volume, path) as tree:
-            await wish.bring(snapshot, tree)
+            await _bounded(driver, volume, wish.bring(snapshot, tree), tree)
         if volume.kind == "virtual-machine":
             await check_beside(path, volume.config)
         if volume.is_disk and (size := own_size(volume)):
@@ -48,6 +51,17 @@ async def undo_refresh(driver: StorageDriver, wish: UndoRefresh) -> None:
         await _bound(driver, volume, 0)
         await driver.restore_snapshot(volume, MOMENT)
         await driver.delete_snapshot(volume, MOMENT)
+
+
+async def _bounded(driver: StorageDriver, volume: VolumeSpec, bringing: Awaitable[None], tree: Path) -> None:
+    """A `dir` pool has no quotas, so there the tree of a disk is measured again and again. Raises MemberError when it holds too much."""
+    most = 2 * room(volume) if volume.is_disk and volume.pool.driver == "dir" else 0
+
+    async def check() -> None:
+        if (used := (await driver.volume_usage(volume)).used_bytes) > most:
+            raise too_much(volume, used)
+
+    await (while_checked(bringing, check, tree) if most else bringing)
 
 
 async def _bound(driver: StorageDriver, volume: VolumeSpec, most_bytes: int) -> None:

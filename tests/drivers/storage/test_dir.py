@@ -21,6 +21,7 @@ from incus_actors.drivers.images.files import ImageFileStore
 from incus_actors.drivers.images.metadata import TEMPLATES_MAX, write_template
 from incus_actors.drivers.storage.base import DISK_FILE
 from incus_actors.drivers.storage.dir import DirStorage
+from incus_actors.drivers.storage.sizes import room
 from incus_actors.drivers.storage.specs import PoolSpec, VolumeSpec
 from incus_actors.errors import BadRequestError, MemberError
 from incus_actors.testing.images.tiny_image import TinyImage
@@ -281,6 +282,18 @@ async def test_a_refresh_leaves_nothing_beside_the_disk_of_a_custom_volume(stora
 
     await refresh(storage, RefreshVolume(disk, (), bring))
     assert [entry.name for entry in volume.iterdir()] == [DISK_FILE]
+
+
+async def test_a_refresh_that_is_held_open_brings_no_more_than_twice_the_room_of_a_disk(storage: DirStorage) -> None:
+    disk = VolumeSpec(POOL, "d", kind="custom", content="block", config={"size": "1MiB"})
+    await storage.create_volume(disk)
+
+    async def bring(_snapshot: str, path: Path) -> None:
+        (path / "more").write_bytes(bytes(2 * room(disk) + 1))
+        await asyncio.sleep(10)
+
+    with pytest.raises(MemberError):
+        await refresh(storage, RefreshVolume(disk, (), bring))
 
 
 async def test_the_last_snapshot_may_go_while_they_are_listed(

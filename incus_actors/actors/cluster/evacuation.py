@@ -141,8 +141,10 @@ class EvacuationActor(Actor):
         if not self._stopped(record):
             how = {"force": way == Way.KILL, "stateful": way == Way.SAVE}
             await stop_for_host(await self._ref(record), record, **how)
+        # Then it is asked again. A plan that has stopped it would start it at its end
+        if record.config.get("volatile.last_state.power") == "RUNNING" or not self._stopped(record):
+            check_no_plan(self._host, record.id)
         if not self._stopped(record):
-            check_no_plan(self._host, record.id)  # then it is asked again
             raise MemberError("The instance is still running")
 
     async def _start(self, record: InstanceRecord) -> None:

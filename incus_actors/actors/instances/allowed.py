@@ -61,10 +61,12 @@ def check_allowed(host: Host, record: InstanceRecord, caller: Caller | None = No
         raise BadRequestError(str(error)) from None
 
 
-def waits_for_its_member(host: Host, record: InstanceRecord) -> bool:
-    """Return whether a tenant's instance that is to run stays stopped until its member is restored: else any plan of his would start it."""
+def waits_for_its_member(host: Host, record: InstanceRecord, *, stopped_for_host: bool) -> bool:
+    """Return whether a tenant's instance that is to run stays stopped until its member is restored: else any plan of his would start it.
+    Until the evacuation is over that holds for those that it has stopped; one whose move has failed runs on."""
     state = cluster.member_state(host.database(), host.member_id())
-    return state == MemberState.EVACUATED and host.is_restricted(record.project)
+    is_empty = state == MemberState.EVACUATED or (state == MemberState.EVACUATING and stopped_for_host)
+    return is_empty and host.is_restricted(record.project)
 
 
 def held_keys(host: Host, record: InstanceRecord, *, starting: bool = False) -> dict[str, str | None]:

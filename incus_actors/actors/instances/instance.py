@@ -66,6 +66,7 @@ class InstanceActor(Actor):
         self._clean_stop: CleanStop | None = None
         self._updates = Updates(host, lambda: self.context.system)
         self._autorestarts = Autorestarts()
+        self._for_host = False  #: it was last stopped because its host goes away
         self._unrecorded: dict[str, str | None] = {}  #: what it has become, and the rows don't say
 
     async def started(self) -> None:
@@ -257,7 +258,7 @@ class InstanceActor(Actor):
     async def _resume(self) -> None:
         record = self._ready()
         is_due = record.config.get(_POWER) == "RUNNING" and self._host.status(record) is RunStatus.STOPPED
-        if is_due and not waits_for_its_member(self._host, record):
+        if is_due and not waits_for_its_member(self._host, record, stopped_for_host=self._for_host):
             await self._start(record, None)
 
     async def _with_ids(self, record: InstanceRecord) -> InstanceRecord:
@@ -278,6 +279,7 @@ class InstanceActor(Actor):
             return Later(waiting.cut_short(self._host, self._id, self.context.self_ref, message))
         record = self._ready()
         self._check_running(record)
+        self._for_host = message.keep_power and not message.by_plan
         if message.stateful:
             check_stateful(self._host, record, "stop")
         elif message.force:

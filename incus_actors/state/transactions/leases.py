@@ -39,7 +39,8 @@ def _token_is(member_id: int, token: str) -> Guard:
     return Guard(sql, (member_id,), ((token,),), TOKEN)
 
 
-def _may_have(member_id: int) -> Guard:
+def may_have(member_id: int) -> Guard:
+    """Return a guard (label "placement") that holds until a member's evacuation is over."""
     states = ", ".join(str(int(state)) for state in MAY_HAVE)
     return Guard(f"SELECT state IN ({states}) FROM nodes WHERE id = ?", (member_id,), ((1,),), "placement")
 
@@ -178,7 +179,7 @@ def give_again(
         ((1,),),
         "copy",
     )
-    guards = (_stands(instance_id, owner, epoch, "given"), copy, _may_have(target))
+    guards = (_stands(instance_id, owner, epoch, "given"), copy, may_have(target))
     statements = _give(instance_id, owner, target, epoch, volumes, came_from=None)
     return Transaction(statements, guards, _MOVED, fence_term=term)
 
@@ -257,7 +258,7 @@ def _may_give(instance_id: int, owner: int, target: int, epoch: int, token: str)
     return (
         _stands(instance_id, owner, epoch),
         _token_is(owner, token),
-        _may_have(target),
+        may_have(target),
         _has_pool(instance_id, owner, target),
     )
 

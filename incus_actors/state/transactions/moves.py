@@ -69,7 +69,7 @@ def switch(
     """Return the change from the old place on `node_id` to the new one; what is left at the old one is a plan of its member.
 
     `leased`: the database has leases, and counts what projects have: that is no reason to refuse a move within one, at whose end all data has
-    been sent. Conflicts: "moved", ARRIVAL, NO_SNAPSHOTS; a taken name is a UNIQUE error.
+    been sent. Conflicts: "moved", "placement", ARRIVAL, NO_SNAPSHOTS; a taken name is a UNIQUE error.
     """
     plan_id, claim = to.arrival
     key: tuple[Value, ...] = (instance_id,)
@@ -87,6 +87,8 @@ def switch(
     guards = [
         here(instance_id, node_id),
         Guard("SELECT claim, undoing FROM plans WHERE id = ?", (plan_id,), ((claim, 0),), ARRIVAL),
+        # Its stop may have taken so long that the target has been evacuated since
+        *(() if to.node_id == node_id else (leases.may_have(to.node_id),)),
         *(() if without_snapshots else (may_take_snapshots(instance_id, to.project_id),)),
     ]
     left = NewPlan(

@@ -60,3 +60,25 @@ async def test_nobody_waits_behind_those_that_are_busy(tmp_path, monkeypatch):
         await asyncio.wait_for(here.change(1, "evacuate"), 20)
         assert here.carrier.moved[0] == "v1"
         assert "1" not in {place[0] for place in here.places().values()}
+
+
+async def test_no_restore_starts_what_an_evacuation_is_to_stop(tmp_path, monkeypatch):
+    """Neither one that has it stopped when its turn comes, nor one that begins while the others are still leaving."""
+    monkeypatch.setattr(evacuation_plans, "AGAIN_S", 0.01)
+    async with cluster(tmp_path) as here:
+        machine, snapshots = here.members[1], here.members[1].instances.snapshots
+        await here.launch(1, "c1", cluster__evacuate="stop")
+        await snapshots.create("default", "c1", InstanceSnapshotsPost(name="s"))
+        monkeypatch.setattr(Host, "is_restricted", lambda *_: True)
+        starting = machine.driver.hold["start"] = asyncio.Event()
+        machine.driver.calls.clear()
+        restore = spawn(snapshots.restore("default", "c1", "s"), name="restore")
+        await until(lambda: "start c1" in machine.driver.calls)
+        evacuation = spawn(here.change(1, "evacuate"), name="evacuation")
+        await asyncio.wait({evacuation}, timeout=0.5)
+        starting.set()
+        await asyncio.gather(restore, evacuation)
+        assert not machine.driver.running
+        await machine.execute("UPDATE nodes SET state = ? WHERE id = 1", int(MemberState.EVACUATING), topic="members")
+        await snapshots.restore("default", "c1", "s")
+        assert not machine.driver.running

@@ -389,3 +389,14 @@ async def test_what_it_is_to_become_is_added_to_what_it_is_by_then(pair):
     await first.instances.moves.move(move, ignore)
     await settled(first, second)
     assert {"user.moved", "user.between"} <= second.config("c1").keys()
+
+
+async def test_nothing_lands_on_a_member_that_was_evacuated_meanwhile(pair):
+    first, second = pair
+    await first.create("c1", start=True)
+    move = await first.instances.moves.check("default", "c1", InstancePost(migration=True), "node2")
+    await first.execute("UPDATE nodes SET state = 2 WHERE id = 2", topic="members")
+    with pytest.raises(ApiError, match="placement"):
+        await first.instances.moves.move(move, ignore)
+    await settled(first, second)
+    assert (location(first), list(first.driver.running)) == (1, ["c1"])

@@ -255,9 +255,12 @@ class InstanceSnapshotService:
             await self._plans.finish("instance_snapshot", found.id)
             return
         volumes = attached_snapshots.to_delete(self._host, record, found)
+        # It may have left this member while the schedule was at others
+        here = joined(transactions.still_there(found.id), instance_transactions.still_here(record.id, record.node_id))
+        left = {"moved": NotFoundError("Instance not found")}
         with self._plans.new("instance_snapshot.delete", found.id, volumes) as plan:
             try:
-                await self._plans.begin(plan, transactions.still_there(found.id), plan_transactions.alone(record.id))
+                await self._plans.begin(plan, here, plan_transactions.alone(record.id), refusals=left)
             except TransactionConflictError:
                 return  # somebody else has just done it
             await self._run(plan)

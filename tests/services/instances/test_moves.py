@@ -18,8 +18,8 @@ from incus_actors.actors.instances.messages import ActorFor, Rename
 from incus_actors.drivers import disk_room
 from incus_actors.drivers.base import DriverError, RunStatus
 from incus_actors.drivers.storage.tar_parts import small_file
-from incus_actors.errors import ApiError
-from incus_actors.model.instances import InstancePost, InstanceSource
+from incus_actors.errors import ApiError, NotFoundError
+from incus_actors.model.instances import InstancePost, InstanceSnapshotsPost, InstanceSource
 from incus_actors.state.queries import plans as plan_queries
 from incus_actors.tasks import spawn
 
@@ -400,3 +400,20 @@ async def test_nothing_lands_on_a_member_that_was_evacuated_meanwhile(pair):
         await first.instances.moves.move(move, ignore)
     await settled(first, second)
     assert (location(first), list(first.driver.running)) == (1, ["c1"])
+
+
+async def test_a_snapshot_that_expires_is_left_to_the_member_that_has_it_by_then(pair):
+    """The schedule had listed it, and came to it after the move: that removal never ended."""
+    first, second = pair
+    await first.create("c1")
+    await first.instances.snapshots.create(
+        "default", "c1", InstanceSnapshotsPost(name="s", expires_at="2001-01-01T00:00:00Z")
+    )
+    ((_, _, expire),) = next(first.instances.snapshots.kept()).snapshots
+    moves = first.instances.moves
+    await moves.move(await moves.check("default", "c1", InstancePost(migration=True), "node2"), ignore)
+    await settled(first, second)
+    with pytest.raises(NotFoundError):
+        await expire()
+    assert plan_queries.plans(first.database) == []
+    await second.instances.life.delete("default", "c1")

@@ -7,9 +7,11 @@ Must never swallow an exception: what nobody awaits is logged with its name.
 from __future__ import annotations
 
 import asyncio
+import contextlib
 import logging
 import random
-from collections.abc import Callable, Coroutine, Iterable
+from collections import Counter
+from collections.abc import AsyncIterator, Callable, Coroutine, Iterable, Iterator
 from typing import Any, Final, TypeVar
 
 T = TypeVar("T")
@@ -62,6 +64,36 @@ async def gather_in_turns(works: Iterable[Coroutine[Any, Any, T]]) -> list[T]:
             task.cancel()
         raise
     return await asyncio.gather(*begun)
+
+
+@contextlib.contextmanager
+def among(counter: Counter[T], *keys: T) -> Iterator[None]:
+    """Count these for the length of the block; what nobody counts any more is not in the counter."""
+    counter.update(keys)
+    try:
+        yield
+    finally:
+        for key in keys:
+            counter[key] -= 1
+            if not counter[key]:
+                del counter[key]
+
+
+@contextlib.asynccontextmanager
+async def interruptible(error: Exception) -> AsyncIterator[Callable[[], None]]:
+    """Give what ends the block with `error`, wherever that waits. It may be called more than once, but not after the block."""
+
+    def interrupt() -> None:
+        if not scope.expired():
+            scope.reschedule(asyncio.get_running_loop().time())
+
+    try:
+        async with asyncio.timeout(None) as scope:
+            yield interrupt
+    except TimeoutError:
+        if not scope.expired():
+            raise
+        raise error from None
 
 
 def running() -> list[str]:

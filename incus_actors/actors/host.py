@@ -53,6 +53,7 @@ from incus_actors.state.queries.instances import InstanceRecord, PoolRecord
 from incus_actors.state.queries.projects import DEFAULT_PROJECT, owner_id, owner_of
 from incus_actors.state.queries.projects import project as project_of
 from incus_actors.state.reader import Reader
+from incus_actors.tasks import among
 
 with lazy.imports():
     from incus_actors.domain.networks import nic_filters, nics
@@ -116,16 +117,9 @@ class ImagePins:
     def __init__(self) -> None:
         self._counts: Counter[str] = Counter()
 
-    @contextlib.contextmanager
-    def hold(self, fingerprint: str) -> Iterator[None]:
+    def hold(self, fingerprint: str) -> contextlib.AbstractContextManager[None]:
         """Keep the files of `fingerprint` for the length of the block."""
-        self._counts[fingerprint] += 1
-        try:
-            yield
-        finally:
-            self._counts[fingerprint] -= 1
-            if self._counts[fingerprint] <= 0:
-                del self._counts[fingerprint]
+        return among(self._counts, fingerprint)
 
     def held(self, fingerprint: str) -> bool:
         """Return whether anybody holds it."""

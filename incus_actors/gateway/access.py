@@ -6,7 +6,6 @@ once per request; must never trust a header of anybody but a member.
 
 from __future__ import annotations
 
-import asyncio
 import contextlib
 import hmac
 import pwd
@@ -25,6 +24,7 @@ from incus_actors.errors import ConflictError
 from incus_actors.model.caller import Caller
 from incus_actors.security import script_keys
 from incus_actors.state.queries.certificates import certificates
+from incus_actors.tasks import interruptible
 
 if TYPE_CHECKING:
     from incus_actors.state.reader import Reader
@@ -203,30 +203,25 @@ class ProjectNames:
 
     def __init__(self) -> None:
         self._meanings: Mapping[str, object] = {}
-        self._requests: dict[asyncio.Timeout, str] = {}
+        self._requests: dict[Callable[[], None], str] = {}
 
     @contextlib.asynccontextmanager
     async def while_same(self, project: str) -> AsyncIterator[None]:
         """Do something in a project in this block. Raises ConflictError when its name means another one."""
-        try:
-            async with asyncio.timeout(None) as limit:
-                self._requests[limit] = project
-                try:
-                    yield
-                finally:
-                    del self._requests[limit]
-        except TimeoutError:
-            if not limit.expired():
-                raise
-            raise ConflictError(OTHER_PROJECT) from None
+        async with interruptible(ConflictError(OTHER_PROJECT)) as interrupt:
+            self._requests[interrupt] = project
+            try:
+                yield
+            finally:
+                del self._requests[interrupt]
 
     def look(self, meanings: Mapping[str, object]) -> set[str]:
         """End the requests in projects whose names don't mean what they did (`meanings` in state/queries/projects.py); return these names."""
         others = {name for name, meant in self._meanings.items() if meanings.get(name) != meant}
         self._meanings = meanings
-        for limit, project in self._requests.items():
-            if project in others and not limit.expired():
-                limit.reschedule(asyncio.get_running_loop().time())
+        for interrupt, project in self._requests.items():
+            if project in others:
+                interrupt()
         return others
 
 

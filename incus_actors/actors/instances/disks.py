@@ -33,6 +33,7 @@ from incus_actors.state.queries.projects import owner_id
 from incus_actors.state.queries.volumes import VolumeRow
 from incus_actors.state.reader import Reader
 from incus_actors.state.transactions.plans import TOPIC as PLANS
+from incus_actors.tasks import among
 
 with lazy.imports():
     from incus_actors.domain.networks.nics import check_names
@@ -336,12 +337,11 @@ class GivenVolumes:
     def giving(self, instance: int, volumes: frozenset[int]) -> Iterator[None]:
         """Give an instance just these in the block; if that fails, it may have those of before, too."""
         self._of[instance] = self._of.get(instance, frozenset()) | volumes
-        self._under_way.update(volumes)
         try:
-            yield
+            with among(self._under_way, *volumes):
+                yield
             self._of[instance] = volumes
         finally:
-            self._under_way -= Counter(volumes)
             if not self._of.get(instance):
                 self._of.pop(instance, None)
 

@@ -26,6 +26,7 @@ from incus_actors.drivers.storage.pool_paths import KINDS
 from incus_actors.drivers.storage.pool_threads import listed, on_pool, to_the_end
 from incus_actors.drivers.storage.specs import PoolSpec, VolumeSpec
 from incus_actors.errors import BadRequestError
+from incus_actors.tasks import among
 
 _CONFIG_KEYS = {"source", "source.wipe", "rsync.bwlimit", "rsync.compression"}
 _FS_IOC_GETFLAGS, _FS_IOC_SETFLAGS, _FS_TOPDIR_FL = 0x80086601, 0x40086602, 0x20000
@@ -171,10 +172,9 @@ class DirStorage(PathStorage):
                 key = await on_pool(_key_of, path)
             except OSError as error:
                 raise DriverError(f"Volume {volume.label} is missing: {error.strerror}") from error
-            self._readers[key] += 1
             try:
-                yield path
+                with among(self._readers, key):
+                    yield path
             finally:
-                self._readers -= Counter([key])
                 if key not in self._readers and key in self._doomed:
                     await to_the_end(trees.remove_tree(self._doomed.pop(key)))

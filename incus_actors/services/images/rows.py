@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import asyncio
 import contextlib
 from collections.abc import AsyncIterator
 
@@ -16,6 +15,7 @@ from incus_actors.state.queries.images import ImageRecord
 from incus_actors.state.queries.projects import owner_id, owner_of
 from incus_actors.state.reader import Reader
 from incus_actors.state.transactions.images import TOPICS
+from incus_actors.tasks import interruptible
 
 DUPLICATE = "Image with same fingerprint already exists"
 
@@ -41,24 +41,19 @@ async def while_counted(host: Host, project: str, fingerprint: str) -> AsyncIter
     NotFoundError when the image is deleted: they would stay, and no longer count."""
 
     def look(_index: int = 0, topics: frozenset[str] = frozenset(TOPICS)) -> None:
-        if topics.isdisjoint(TOPICS) or scope.expired():
+        if topics.isdisjoint(TOPICS):
             return
         owner = owner_of(host.database(), project, "images")
         if (owner is None or owner.config.get("limits.disk")) and not queries.find(
             host.database(), project, fingerprint
         ):
-            scope.reschedule(asyncio.get_running_loop().time())
+            interrupt()
 
-    try:
-        async with asyncio.timeout(None) as scope:
-            with host.pins.hold(fingerprint), contextlib.ExitStack() as afterwards:
-                afterwards.callback(host.consensus().subscribe_applied(look))
-                look()
-                yield
-    except TimeoutError:
-        if not scope.expired():
-            raise
-        raise NotFoundError("The image was deleted while it was read") from None
+    async with interruptible(NotFoundError("The image was deleted while it was read")) as interrupt:
+        with host.pins.hold(fingerprint), contextlib.ExitStack() as afterwards:
+            afterwards.callback(host.consensus().subscribe_applied(look))
+            look()
+            yield
 
 
 def missing(project: str, name: str) -> NotFoundError:

@@ -17,6 +17,7 @@ from incus_actors.domain.project_rules import restricted
 from incus_actors.drivers.child import left_behind, working_for
 from incus_actors.errors import BadRequestError
 from incus_actors.services.projects import guard as project_guard
+from incus_actors.tasks import among
 
 HELPERS_MAX: Final = 64
 
@@ -41,13 +42,10 @@ class InstanceHelpers:
     def one(self, project: str, name: str) -> Iterator[None]:
         """Count one for the length of the block. Raises BadRequestError."""
         self.check(project, name)
-        self._working[project, name] += 1
         before = working_for.get()
         working_for.set((project, name))
         try:
-            yield
+            with among(self._working, (project, name)):
+                yield
         finally:
             working_for.set(before)  # no token: a session at files may end in another task
-            self._working[project, name] -= 1
-            if not self._working[project, name]:
-                del self._working[project, name]

@@ -6,7 +6,6 @@ another member.
 
 from __future__ import annotations
 
-from collections import Counter
 from collections.abc import Iterable, Iterator, Mapping
 from contextlib import contextmanager
 from datetime import UTC, datetime
@@ -39,6 +38,7 @@ from incus_actors.state.queries.storage import PoolRow
 from incus_actors.state.queries.volumes import SnapshotRow, VolumeRow
 from incus_actors.state.transactions import volumes as transactions
 from incus_actors.state.transactions.volumes import NewSnapshot
+from incus_actors.tasks import among
 
 with lazy.imports():
     from incus_actors.actors.storage.plans import Fill
@@ -219,11 +219,8 @@ class VolumeTools:
         if self.is_in_use(row):
             raise MemberError(f"Cannot {how} custom volume used by running instances")
         self._check_instances(row, how)
-        self.host.replaced_volumes[row.id] += 1
-        try:
+        with among(self.host.replaced_volumes, row.id):
             yield
-        finally:
-            self.host.replaced_volumes -= Counter([row.id])
 
     def _check_instances(self, row: VolumeRow, how: str) -> None:
         if plan_queries.with_volume(self.host.database(), row.id):

@@ -9,7 +9,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 from collections import Counter
-from collections.abc import AsyncGenerator, AsyncIterator, Callable, Iterator
+from collections.abc import AsyncGenerator, AsyncIterator, Callable
 from concurrent.futures import ThreadPoolExecutor
 from functools import partial
 from pathlib import Path
@@ -30,7 +30,7 @@ from incus_actors.drivers.storage.pool_threads import on_pool, to_the_end
 from incus_actors.drivers.storage.sizes import room, too_much
 from incus_actors.drivers.storage.specs import PoolSpec, Usage, VolumeSpec
 from incus_actors.durable import sync_directory
-from incus_actors.tasks import spawn
+from incus_actors.tasks import among, spawn
 
 with lazy.imports():
     from incus_actors.drivers.storage.btrfs import streams
@@ -49,15 +49,6 @@ WRITE_EVERY_S = 0.3  #: while an image is unpacked
 def _number_of(subvolume: Path) -> int:
     """Return what tells it from all others, in any pool. Raises OSError."""
     return subvolume.lstat().st_dev
-
-
-@contextlib.contextmanager
-def _among(counter: Counter[int], number: int) -> Iterator[None]:
-    counter[number] += 1
-    try:
-        yield
-    finally:
-        counter -= Counter([number])
 
 
 class BtrfsStorage(BtrfsPools):
@@ -198,7 +189,7 @@ class BtrfsStorage(BtrfsPools):
             number = await on_pool(_number_of, path)
         if self._readers[number]:
             raise DriverError(f'Snapshot "{snapshot}" is being read: it goes when that has ended')
-        with _among(self._going, number):
+        with among(self._going, number):
             await self.drop_tree(path)
         with contextlib.suppress(OSError):
             await on_pool(path.parent.rmdir)  # only the last one succeeds
@@ -261,7 +252,7 @@ class BtrfsStorage(BtrfsPools):
         """Give a snapshot: the one that is named, or one of this moment. The subvolumes inside are put into one that is made for that."""
         async with super().readable(volume, snapshot) as path, contextlib.AsyncExitStack() as made:
             if snapshot:  # what is left of a deleted one is all to tar and rsync
-                made.enter_context(_among(self._readers, await self._staying(path)))
+                made.enter_context(among(self._readers, await self._staying(path)))
             kept = path if snapshot else await made.enter_async_context(self._moment(volume, path))
             if await in_thread(self.nested(path).has_any, kept):
                 kept = await made.enter_async_context(self._moment(volume, kept, whole=True))

@@ -176,7 +176,9 @@ def _cut(data: bytearray, begin: int, end: int) -> bytes:
 
 
 async def without_end(chunks: AsyncIterator[bytes]) -> AsyncGenerator[bytes, None]:
-    """Yield a tar up to its end mark. Raises DriverError."""
+    """Yield a tar up to its end mark. Raises DriverError, and what `chunks` raises."""
     async with aclosing(grouped(chunks, lambda _name: None)) as pieces:
         async for _, piece in pieces:
             yield piece
+    async for _ in chunks:  # only behind its last zeros does its maker say that it isn't whole
+        pass

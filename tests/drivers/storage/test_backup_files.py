@@ -116,6 +116,12 @@ async def test_large_files_and_zeros_inside_do_not_confuse(tmp_path):
                 pass
 
 
+async def test_a_tree_of_which_tar_could_not_read_all_is_no_backup(tmp_path, tree):
+    """It ends its archive as always, and fails afterwards."""
+    with pytest.raises(DriverError, match="missing"):
+        await write_archive(tmp_path / "backup", [TreeItem(tar_of(tree, besides=tree / "missing"))], "none")
+
+
 async def test_a_disk_that_changes_its_size_is_no_backup(tmp_path):
     for size in (3, 5):
         with pytest.raises(DriverError, match="changed its size"):

@@ -20,7 +20,7 @@ from incus_actors.actors.instances.profile_update import ProfileUpdate, check_st
 from incus_actors.actors.runtime.system import ActorSystem
 from incus_actors.actors.storage.messages import ActivateVolume, ResizeVolume
 from incus_actors.actors.storage.open_files import limit_of
-from incus_actors.domain.instance_config import DISK_SIZE, parse_size
+from incus_actors.domain.instance_config import DISK_SIZE, HELD, parse_size
 from incus_actors.domain.instances import check_hotplug, check_state_kept, root_disk
 from incus_actors.domain.project_limits import larger
 from incus_actors.drivers.base import DriverError, RunStatus
@@ -92,7 +92,7 @@ class Updates:
         except ApiError:
             try:
                 if running:
-                    await self._follow(self.profiles.wanted(before))
+                    await self._back(before, first)
             finally:
                 if not grows:
                     await self._resize_root(after, before)
@@ -181,7 +181,17 @@ class Updates:
         try:
             await self._follow(self.profiles.wanted(after))
         except ApiError:
+            await self._back(before, after)
+            raise
+
+    async def _back(self, before: InstanceRecord, given: InstanceRecord) -> None:
+        """Take back what it was `given`, or have that count: a machine keeps its processors if it likes. Raises ApiError."""
+        try:
             await self._follow(self.profiles.wanted(before))
+        except ApiError:
+            old, new = before.expanded_config, given.expanded_config
+            most = {key: larger(key, old[key], new.get(key, "")) for key in HELD if key in old}
+            await self._note_held(replace(before, expanded_config={**old, **most}))
             raise
 
     async def _resize_root(self, before: InstanceRecord, after: InstanceRecord) -> None:

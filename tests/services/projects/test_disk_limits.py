@@ -313,3 +313,24 @@ async def test_a_container_gets_more_only_when_that_counts_and_keeps_nothing_of_
     assert given == [("64MiB", "64MiB", "1"), ("64MiB", "64MiB", None)]
     await life.patch("default", "c1", InstancePatch(config=more, devices=root("10MiB")))
     assert given[2:] == [("64MiB", "64MiB", "1"), ("900MiB", "900MiB", "1")]
+
+
+async def test_processors_that_a_failed_change_cannot_take_back_count(machine, monkeypatch):
+    await machine.create("c1", source=NOTHING, devices=root("5MiB"), config={"limits.cpu": "1"}, start=True)
+    await limit(machine, limits__cpu="4")
+
+    async def apply_limits(spec) -> None:
+        if spec.config["limits.cpu"] == "1":
+            raise BadRequestError("it keeps them")
+
+    async def resize_volume(_volume, size: int) -> None:
+        if size < 5 << 20:
+            raise MemberError("more is in it")
+
+    monkeypatch.setattr(machine.driver, "apply_limits", apply_limits)
+    monkeypatch.setattr(machine.storage, "resize_volume", resize_volume)
+    change = InstancePatch(config={"limits.cpu": "4"}, devices=root("1MiB"))
+    with pytest.raises(MemberError, match="keeps them"):
+        await machine.instances.life.patch("default", "c1", change)
+    with pytest.raises(MemberError, match=r"limits\.cpu"):
+        await machine.create("c2", source=NOTHING, devices=root("1MiB"), config={"limits.cpu": "1"})

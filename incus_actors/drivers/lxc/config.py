@@ -6,6 +6,8 @@ never read the machine (facts come in as LxcMachine) and passes on liblxc lines 
 
 from __future__ import annotations
 
+import base64
+import hashlib
 import re
 import shlex
 import zlib
@@ -175,6 +177,10 @@ def host_interface(spec: InstanceSpec, device: str) -> str:
     known = spec.devices[device].get("host_name") or spec.config.get(f"volatile.{device}.host_name", "")
     if known and _INTERFACE.fullmatch(known):
         return known
+    # A tenant can name a device so that its checksum is that of a neighbour's, who then doesn't start
+    if spec.restricted:
+        digest = hashlib.sha256(f"{spec.volume_dir}/{device}".encode()).digest()
+        return f"veth{base64.b32encode(digest)[:11].decode().lower()}"
     return f"veth{zlib.crc32(f'{spec.volume_dir}/{device}'.encode()):08x}"
 
 

@@ -262,3 +262,11 @@ async def test_files_that_may_not_change_owners(tmp_path: Path, monkeypatch: pyt
     spec = replace(SPEC, instance_dir=tmp_path / "i", log_dir=tmp_path / "l", volume_dir=tmp_path)
     with pytest.raises(DriverError, match="protected against filesystem shifting"):
         await LxcDriver(tmp_path).prepare(replace(spec, config={"security.protection.shift": "true"}))
+
+
+def test_a_tenant_can_not_work_out_a_device_that_gets_a_neighbours_interface(tmp_path):
+    """Checksums of these two are equal, whatever stands before them."""
+    devices = {name: {"type": "nic", "nictype": "p2p"} for name in ("plumless", "buckeroo")}
+    spec = InstanceSpec("c1", "p", tmp_path, tmp_path, tmp_path, config={}, devices=devices, restricted=True)
+    names = {host_interface(spec, name) for name in devices}
+    assert [len(name) for name in names] == [15, 15]

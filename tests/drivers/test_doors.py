@@ -253,6 +253,7 @@ HELPED = ("mount_at_target", "enter", "host_name")
 ELSEWHERE = {
     "`open_disk`": "drivers/storage/test_raw_stream.py",
     "`GivenVolumes`": "services/projects/test_replaced_volumes.py",
+    "`Names`": "services/projects/test_taken_names.py",
     "`hide`": "drivers/lxc/test_liblxc.py",
     "`import_nothing`": "drivers/helpers/test_inside.py",
     "`leave_keys`": "drivers/lxc/test_liblxc.py",

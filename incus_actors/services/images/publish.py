@@ -13,6 +13,7 @@ from datetime import datetime
 from pathlib import Path
 
 from incus_actors.actors.host import STORAGE_PATH, Host, check_usable
+from incus_actors.actors.instances.disks import reading
 from incus_actors.actors.instances.snapshot_plans import check_whole
 from incus_actors.actors.runtime.system import ActorSystem
 from incus_actors.actors.storage.messages import ActivateVolume, VolumeUsage
@@ -26,6 +27,7 @@ from incus_actors.model.images import ImagesPost
 from incus_actors.model.instances import ZERO_TIME
 from incus_actors.services.images.images import ImageService, Upload
 from incus_actors.services.images.rows import missing
+from incus_actors.services.instances.sources import root_volume
 from incus_actors.services.progress import Report, progress_text
 from incus_actors.state.queries import images as queries
 from incus_actors.state.queries import instance_snapshots as snapshot_queries
@@ -77,7 +79,7 @@ class PublishService:
             self._host.database(), project, "images.compression_algorithm"
         )
         packed = pack(volume, metadata, algorithm, self._host.directory / "images")
-        watched = self._watched(packed, record, await self._size(record), report, still=not snapshot)
+        watched = self._watched(packed, record, snapshot, report)
         upload = Upload(
             project=project,
             metadata=watched,
@@ -129,18 +131,19 @@ class PublishService:
         return int(getattr(usage, "used_bytes", 0) or 0)
 
     async def _watched(
-        self, chunks: AsyncIterator[bytes], record: InstanceRecord, size_bytes: int, report: Report, *, still: bool
+        self, chunks: AsyncIterator[bytes], record: InstanceRecord, snapshot: str, report: Report
     ) -> AsyncIterator[bytes]:
-        """Pass an archive on; its end is refused if what must be `still` ran meanwhile: what was read fits nothing then."""
+        """Pass an archive on; its end is refused if the instance itself is read, and ran or was refreshed meanwhile: what was read fits nothing then."""
+        row, size_bytes = root_volume(self._host.database(), record), await self._size(record)
         began, done = time.monotonic(), 0
-        async for chunk in chunks:
-            yield chunk
-            done += len(chunk)
-            speed = int(done / max(time.monotonic() - began, 1e-3))
-            progress = ProgressReport(done, min(99, done * 100 // size_bytes) if size_bytes else None, speed)
-            report(STAGE, progress.percent, speed, progress_text("Image pack", progress))
-        if still:
-            check_whole(self._host, record.id)
+        with reading(self._host, row, snapshot):
+            async for chunk in chunks:
+                yield chunk
+                done += len(chunk)
+                speed = int(done / max(time.monotonic() - began, 1e-3))
+                progress = ProgressReport(done, min(99, done * 100 // size_bytes) if size_bytes else None, speed)
+                report(STAGE, progress.percent, speed, progress_text("Image pack", progress))
+        if not snapshot:
             self._check_stopped(record)
 
 

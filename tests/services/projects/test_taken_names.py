@@ -14,6 +14,7 @@ from incus_actors.drivers.base import DriverError
 from incus_actors.errors import ApiError
 from incus_actors.model.instances import InstanceBackupsPost, InstancePatch, InstancePost, InstanceSnapshotsPost
 from incus_actors.model.volumes import SnapshotsPost, VolumePost, VolumesPost
+from incus_actors.services.images.publish import PublishService
 from incus_actors.state.queries import plans as plan_queries
 from incus_actors.state.queries.volumes import instance_backups
 
@@ -144,6 +145,21 @@ async def test_who_has_read_a_directory_during_a_refresh_is_told_also_when_that_
     row = machine.volumes.tools.find(at("w"))
     with pytest.raises(ApiError, match="refreshed"), disks.reading(machine.host, row, ""):
         await machine.volumes.copies._refreshes.refresh(row, None, replaced.nothing)
+
+
+async def test_nor_does_that_become_an_image(machine):
+    cases = machine.instances
+    record = cases.life.record("default", "c1")
+
+    async def packed():
+        yield b"old"
+        await cases.refreshes.refresh(record, None, replaced.nothing)
+
+    with pytest.raises(ApiError, match="refreshed"):
+        async for _ in PublishService(machine.host, machine.volumes.tools.system, None)._watched(
+            packed(), record, "", ignore
+        ):
+            pass
 
 
 async def test_backups_of_a_machine_are_found_as_those_of_a_container(machine):

@@ -18,7 +18,7 @@ from incus_actors.actors.plans.plans import Plans
 from incus_actors.actors.runtime.system import ActorSystem
 from incus_actors.actors.storage.messages import DeleteSnapshot, DeleteVolume, RenameVolume
 from incus_actors.consensus.commit import DuplicateError
-from incus_actors.domain.leases.leases import LOST, LOST_FROM, LOST_SINCE, LOST_UNTIL
+from incus_actors.domain.leases.leases import LOST, LOST_FROM, LOST_IN, LOST_SINCE, LOST_UNTIL
 from incus_actors.domain.leases.settings import settings
 from incus_actors.domain.members import parse_rfc3339_ns, rfc3339
 from incus_actors.drivers.storage.generations import Generations
@@ -121,6 +121,7 @@ class Losers:
                 LOST_FROM: whose,
                 **({} if since_s is None else {LOST_SINCE: rfc3339(int(since_s) * 10**9)}),
                 LOST: self._life(record, volume),
+                **({} if record.project_id == project_id else {LOST_IN: str(record.project_id)}),
             },
         )
         for number in range(1, _NAMES):

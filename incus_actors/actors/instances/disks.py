@@ -66,6 +66,8 @@ def _row(host: Host, project: str, device: Mapping[str, str]) -> VolumeRow:
     )
     if not found or found[0].phase in (Phase.CREATING, Phase.DELETING):
         raise BadRequestError("Failed loading custom volume: Storage volume not found")
+    if queries.is_withheld(database, found[0], project):
+        raise BadRequestError("Failed loading custom volume: It was the root disk of an instance of another project")
     if found[0].id in host.leaving_volumes or found[0].phase is Phase.RENAMING:
         raise BadRequestError("Failed loading custom volume: It is being moved")
     # The plan of a refresh outlasts a crash

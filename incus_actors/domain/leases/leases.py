@@ -32,6 +32,8 @@ LOST_FROM: Final = "user.actors.lost_from"
 LOST_SINCE: Final = "user.actors.lost_since"
 #: Which instance in which epoch has left it: who may have volumes can't write that
 LOST: Final = f"{HIDDEN_PREFIX}lost"
+#: The id of that instance's project, if it has its volumes in "default"
+LOST_IN: Final = f"{HIDDEN_PREFIX}lost_in"
 
 LEASE_MS: Final = 3000
 RATE: Final = 1.01  #: two machines' clocks run equally fast within 1 % (docs/ha.md, assumption A1)

@@ -31,6 +31,7 @@ from incus_actors.services.instances.create import InstanceCreator
 from incus_actors.services.instances.origins import Origin
 from incus_actors.services.progress import Unwatched
 from incus_actors.state.queries import instances as instance_queries
+from incus_actors.state.queries import projects
 from incus_actors.state.queries import volumes as queries
 from incus_actors.state.queries.instances import InstanceRecord
 from incus_actors.state.queries.volumes import VolumeRow
@@ -90,10 +91,11 @@ class LostVolumes:
             raise BadRequestError(
                 f'It was attached to an instance: "incus storage volume attach {row.pool} {row.name} INSTANCE PATH" shows what is in it'
             )
-        original = instance_queries.find(self._host.database(), row.project, row.config[LOST_FROM])
+        project = self._project_of(row)
+        original = instance_queries.find(self._host.database(), project, row.config[LOST_FROM])
         post = self._like(original, row.pool)
         post.name = name or row.name.replace(".", "-")[-63:].lstrip("-0123456789")
-        checked = self._creator.check_settings(row.project, post)
+        checked = self._creator.check_settings(project, post)
         storage = self._system.ref(STORAGE_PATH)
 
         async def fill(_record: InstanceRecord, volume: VolumeSpec) -> None:
@@ -107,6 +109,15 @@ class LostVolumes:
         origin = Origin(number_of(architecture), image, trigger="copy")
         await self._creator.make(checked, origin, fill, Unwatched(), caller)
         return checked.post.name
+
+    def _project_of(self, row: VolumeRow) -> str:
+        """Return the project of the instance that wrote it: in "default" a tenant's files would run without his restrictions."""
+        database = self._host.database()
+        whose = queries.only_for(database, row)
+        for project in projects.projects(database):
+            if project.id == whose:
+                return project.name
+        raise NotFoundError("The project of the instance that wrote it is no more")
 
     def _like(self, original: InstanceRecord | None, pool: str) -> InstancesPost:
         """Return a request for an instance like another one, in the pool of the volume."""

@@ -150,8 +150,9 @@ class VolumeCopyService:
         name, _, snapshot = source.name.partition("/")
         from_project = source.project or project
         member_id = tools.member_id(source.location) if source.location and tools.identity.clustered else None
+        limited = caller is not None and caller.limited
         try:
-            row = tools.find(VolumeAddress(source.pool, from_project, "custom", name, member_id))
+            row = tools.find(VolumeAddress(source.pool, from_project, "custom", name, member_id, limited))
         except NotFoundError as error:
             if str(error) == "Storage pool not found":
                 raise

@@ -177,6 +177,7 @@ class VolumeRefreshService:
             type_="custom",
             name=name,
         )
+        found = [row for row in found if not queries.is_withheld(tools.host.database(), row, project)]
         own = [row for row in found if row.node_id == tools.host.member_id()]
         return next(iter(own or found), None)
 

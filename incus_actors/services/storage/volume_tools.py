@@ -110,7 +110,8 @@ class VolumeTools:
     def find(self, address: VolumeAddress, *, here: bool = False) -> VolumeRow:
         """Return one volume, of this member if it must be `here`. Raises NotFoundError, and MemberError (500, as Incus) when several members have one.
 
-        Unpacked images are in no project, as instances of all share them: who is limited to projects finds none.
+        Unpacked images are in no project, as instances of all share them: who is limited to projects finds none. Nor does he find what was the
+        root disk of another project's instance.
         """
         self.check_type(address.type)
         pool_id = self.pool(address.pool).id
@@ -123,6 +124,8 @@ class VolumeTools:
             name=address.name,
             node_id=self.host.member_id() if here else address.member_id,
         )
+        if address.limited:
+            found = [one for one in found if not queries.is_withheld(self.host.database(), one, address.project)]
         if not found or (address.type == "image" and address.limited):
             raise NotFoundError(NOT_FOUND if address.member_id is None else NOT_ON_MEMBER)
         if len(found) > 1 and address.type != "custom":  # an instance that moves has a second one for a while

@@ -11,6 +11,7 @@ from collections.abc import Collection, Container, Mapping
 from msgspec import Struct, field
 
 from incus_actors.domain.instance_config import HIDDEN_PREFIX
+from incus_actors.domain.leases.leases import LOST, LOST_FROM, LOST_IN
 from incus_actors.model.instances import ZERO_TIME
 from incus_actors.model.phases import Phase
 from incus_actors.model.transaction import Value
@@ -171,6 +172,24 @@ def name_with(db: Reader, node_id: int, key: str, value: str) -> str:
         (node_id, key, value),
     )
     return str(found or "")
+
+
+def only_for(db: Reader, row: VolumeRow) -> int | None:
+    """Return the id of the project whose instance had this volume as its root disk before a takeover, None for any other volume. Projects
+    may share their custom volumes, but never those."""
+    if "/" in row.config.get(LOST_FROM, "/"):
+        return None
+    sql = "SELECT key, value FROM storage_volumes_config WHERE storage_volume_id = ? AND key IN (?, ?)"
+    hidden = {found[0]: found[1] for found in db.query(sql, (row.id, LOST, LOST_IN))}
+    if LOST not in hidden:
+        return None
+    return int(hidden[LOST_IN]) if LOST_IN in hidden and row.project == "default" else row.project_id
+
+
+def is_withheld(db: Reader, row: VolumeRow, project: str) -> bool:
+    """Return whether a volume is only for another project than this one."""
+    whose = only_for(db, row)
+    return whose is not None and whose != db.scalar("SELECT id FROM projects WHERE name = ?", (project,))
 
 
 def root_of(db: Reader, project_id: int, name: str, node_id: int) -> VolumeRow | None:

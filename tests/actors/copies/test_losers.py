@@ -47,7 +47,7 @@ async def test_it_is_kept_for_a_project_that_may_have_nothing_more(tmp_path: Any
         storage={"dir": SimpleNamespace(snapshots=snapshots)},
     )
     losers = Losers(cast(Any, host), cast(Any, SimpleNamespace(ref=lambda _path: SimpleNamespace(ask=ask))))
-    record = SimpleNamespace(id=1, project="p", name="c1", location="m2", created_at=NOW)
+    record = SimpleNamespace(id=1, project="p", project_id=2, name="c1", location="m2", created_at=NOW)
     await losers.keep(cast(Any, record), VolumeSpec(PoolSpec("local"), "c1", "p"), None)
     assert state.database.scalar("SELECT name FROM storage_volumes").startswith("c1.lost-")
     assert len(asked) == 1

@@ -8,10 +8,15 @@ from pathlib import Path
 
 import pytest
 from instance_kit import Machine, machines
+from msgspec.structs import replace
 
-from incus_actors.errors import NotFoundError
+from incus_actors.actors.copies.losers import Losers
+from incus_actors.actors.instances import disks
+from incus_actors.errors import BadRequestError, NotFoundError
+from incus_actors.model.instances import InstanceSource
 from incus_actors.model.volumes import VolumesPost
 from incus_actors.services.protection.lost import LostVolumes
+from incus_actors.services.storage.volume_tools import VolumeAddress, VolumeTools
 
 pytestmark = pytest.mark.skipif(os.geteuid() != 0, reason="volumes belong to root")
 
@@ -50,3 +55,28 @@ async def test_nothing_strange_comes_into_the_instance_that_is_made_of_one(machi
     volume = machine.volume("db")
     assert {path.name for path in volume.iterdir()} == {"rootfs", "apply-template"}
     assert volume.stat().st_mode & 0o777 == 0o700, "users of the host could run what is root's in it"
+
+
+async def test_a_root_disk_is_not_shared_with_those_who_share_volumes(machine: Machine) -> None:
+    host, actors = machine.host, machine.server.actors
+    await machine.execute("INSERT INTO projects (id, name) VALUES (2, 'mine'), (3, 'other')")
+    await machine.create("c1", source=InstanceSource(type="none"))
+    record = host.record(1)
+    await Losers(host, actors).keep(replace(record, project="mine", project_id=2), host.volume_of(record), None)
+    lost = LostVolumes(host, actors, machine.instances.creator)
+    (one,) = lost.all_of()
+    tools = VolumeTools(host, actors, machine.server.identity)
+    disk = {"type": "disk", "pool": "local", "source": one.name, "path": "/mnt"}
+    disks.check(host, "mine", "d", disk)
+    assert tools.find(VolumeAddress("local", "mine", "custom", one.name, limited=True)).project == "default"
+    for project in ("other", "default"):
+        with pytest.raises(BadRequestError, match="root disk of an instance of another project"):
+            disks.check(host, project, "d", disk)
+        with pytest.raises(NotFoundError):
+            tools.find(VolumeAddress("local", project, "custom", one.name, limited=True))
+    (
+        host.volume_path(disks.spec_of(host, tools.find(VolumeAddress("local", "default", "custom", one.name))))
+        / "rootfs"
+    ).mkdir(exist_ok=True)
+    await lost.restore(one.id, "old")
+    assert host.database().scalar("SELECT project_id FROM instances WHERE name = 'old'") == 2

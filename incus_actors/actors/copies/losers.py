@@ -7,8 +7,10 @@ to keep, by taking the key away that says until when.
 from __future__ import annotations
 
 import asyncio
+import contextlib
 import datetime
 import logging
+from collections.abc import Iterator
 from typing import Final
 
 from msgspec.structs import replace
@@ -24,7 +26,7 @@ from incus_actors.domain.members import parse_rfc3339_ns, rfc3339
 from incus_actors.drivers.storage.generations import Generations
 from incus_actors.drivers.storage.pool_threads import listed, on_pool
 from incus_actors.drivers.storage.specs import PoolSpec, VolumeSpec
-from incus_actors.errors import ApiError, NotFoundError
+from incus_actors.errors import ApiError, ConflictError, NotFoundError
 from incus_actors.state.queries import config, leases, plans, projects
 from incus_actors.state.queries import volumes as queries
 from incus_actors.state.queries.instances import InstanceRecord
@@ -61,10 +63,28 @@ class Losers:
         if project is None:
             raise NotFoundError("Project not found")
         name = self._known(record, volume) or await self._row(record, volume, project.id, since_s)
-        for snapshot in await self._host.storage[volume.pool.driver].snapshots(volume):
-            await self._ask(DeleteSnapshot(volume, snapshot))  # the generations have them
-        await self._ask(RenameVolume(volume, VolumeSpec(volume.pool, name, project.name, kind="custom")))
+        with self._coming(volume, project.id, name):
+            for snapshot in await self._host.storage[volume.pool.driver].snapshots(volume):
+                await self._ask(DeleteSnapshot(volume, snapshot))  # the generations have them
+            await self._ask(RenameVolume(volume, VolumeSpec(volume.pool, name, project.name, kind="custom")))
         _log.warning('what "%s" wrote here, and is not where it runs now, is kept as volume "%s"', record.name, name)
+
+    @contextlib.contextmanager
+    def _coming(self, volume: VolumeSpec, project_id: int, name: str) -> Iterator[None]:
+        """Let nobody delete or rename the row in this block: the files would have none, and count for no limit. Raises ConflictError if
+        somebody has been quicker."""
+        host = self._host
+        pool_id, own = host.pool(volume.pool.name).id, host.member_id()
+        rows = queries.volumes(
+            host.database(), pool_id=pool_id, project_ids=[project_id], type_="custom", name=name, node_id=own
+        )
+        if not rows or rows[0].phase or rows[0].id in host.leaving_volumes:
+            raise ConflictError(f'Volume "{name}" is being changed')
+        host.leaving_volumes.add(rows[0].id)
+        try:
+            yield
+        finally:
+            host.leaving_volumes.discard(rows[0].id)
 
     async def see_to_strays(
         self, generations: Generations, pool: PoolSpec, key: str, record: InstanceRecord | None

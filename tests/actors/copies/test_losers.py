@@ -31,6 +31,7 @@ async def test_it_is_kept_for_a_project_that_may_have_nothing_more(tmp_path: Any
         assert outcome.applied, outcome
 
     async def ask(message: object, *, deadline_s: float) -> None:
+        assert host.leaving_volumes == {1}, "its row could be deleted before the files have come"
         asked.append(message)
 
     async def snapshots(_volume: object) -> list[str]:
@@ -44,13 +45,14 @@ async def test_it_is_kept_for_a_project_that_may_have_nothing_more(tmp_path: Any
         clock_ns=lambda: 1_800_000_000 * 10**9,
         now=lambda: NOW,
         commit=commit,
+        leaving_volumes=set(),
         storage={"dir": SimpleNamespace(snapshots=snapshots)},
     )
     losers = Losers(cast(Any, host), cast(Any, SimpleNamespace(ref=lambda _path: SimpleNamespace(ask=ask))))
     record = SimpleNamespace(id=1, project="p", project_id=2, name="c1", location="m2", created_at=NOW)
     await losers.keep(cast(Any, record), VolumeSpec(PoolSpec("local"), "c1", "p"), None)
     assert state.database.scalar("SELECT name FROM storage_volumes").startswith("c1.lost-")
-    assert len(asked) == 1
+    assert (len(asked), host.leaving_volumes) == (1, set())
     assert miscounted(state.database) == []
     more = Transaction((Statement("INSERT INTO profiles (name, project_id) VALUES ('q', 2)"),))
     assert state.run(more).error.startswith("Reached maximum aggregate value")

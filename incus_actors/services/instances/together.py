@@ -82,7 +82,7 @@ class TogetherService:
             return [expectations.is_absent(project, name, f"{label} not to exist")]
         if not expectation.exists:
             raise PreconditionFailedError(f"{expectation.path} exists")
-        guards = [expectations.is_there(found.instance_id, f"{label} to exist")]
+        guards = [expectations.is_there(found.instance_id, project, name, f"{label} to exist")]
         for field, value in sorted(expectation.fields.items()):
             told = f"{label} to have {field}={value or ''}"
             if field != "state":

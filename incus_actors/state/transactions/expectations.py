@@ -22,9 +22,10 @@ def is_absent(project: str, name: str, label: str) -> Guard:
     return Guard(there, (project, name), ((0,),), label)
 
 
-def is_there(instance_id: int, label: str) -> Guard:
-    """This very instance still exists."""
-    return Guard("SELECT COUNT(*) FROM instances WHERE id = ?", (instance_id,), ((1,),), label)
+def is_there(instance_id: int, project: str, name: str, label: str) -> Guard:
+    """This very instance still has this name in this project."""
+    there = "SELECT i.id FROM instances i JOIN projects p ON p.id = i.project_id WHERE p.name = ? AND i.name = ?"
+    return Guard(there, (project, name), ((instance_id,),), label)
 
 
 def runs(instance_id: int, label: str, *, running: bool) -> Guard:

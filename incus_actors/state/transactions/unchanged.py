@@ -21,6 +21,8 @@ INSTANCE: Final = (
     " LEFT JOIN instances_devices_config c ON c.instance_device_id = d.id WHERE d.instance_id = ?"
     " UNION ALL SELECT 'p', CAST(profile_id AS TEXT), CAST(apply_order AS TEXT) FROM instances_profiles"
     " WHERE instance_id = ?"
+    # What one project allows says nothing of the one that it has moved to meanwhile
+    " UNION ALL SELECT 'n', name, CAST(project_id AS TEXT) FROM instances WHERE id = ?"
     " UNION ALL SELECT 'i', description, ephemeral || '/' || stateful || '/' || architecture FROM instances"
     " WHERE id = ? ORDER BY kind, a, b"
 )

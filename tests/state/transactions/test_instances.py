@@ -7,11 +7,12 @@ from msgspec.structs import replace
 from state_kit import NOW, ScratchState
 
 from incus_actors.model.phases import Phase
+from incus_actors.model.transaction import Statement, Transaction
 from incus_actors.state.queries import instances as queries
 from incus_actors.state.queries import plans
+from incus_actors.state.transactions import expectations, unchanged
 from incus_actors.state.transactions import instances as tx
 from incus_actors.state.transactions import plans as plans_tx
-from incus_actors.state.transactions import unchanged
 from incus_actors.state.transactions.instances import InstanceChange, NewInstance
 from incus_actors.state.transactions.plans import NewPlan
 
@@ -104,6 +105,18 @@ def test_an_update_replaces_all_but_what_is_hidden(state):
     assert "n" not in found.devices
     assert state.run(tx.update(1, 1, CHANGE, [guard])).label == unchanged.CHANGED
     assert state.run(tx.update(1, 1, replace(CHANGE, profile_ids=[7]))).label == "profile"
+
+
+def test_a_change_and_an_expectation_follow_no_instance_to_another_project(state):
+    """It was checked in a project with much room, and came into one with little."""
+    state.run(tx.create(NEW))
+    guard = unchanged.since_now(state.database, unchanged.INSTANCE, 1)
+    there = Transaction((), (expectations.is_there(1, "default", NEW.name, "expected"),))
+    assert state.run(there).applied
+    other = Statement("INSERT INTO projects (id, name, description) VALUES (9, 'small', '')")
+    assert state.run(Transaction((other, Statement("UPDATE instances SET project_id = 9")))).applied
+    assert state.run(tx.update(1, 1, CHANGE, [guard])).label == unchanged.CHANGED
+    assert state.run(there).label == "expected"
 
 
 def test_only_the_member_that_has_it_changes_it(state):

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
-from collections.abc import AsyncIterator, Sequence
+from collections.abc import AsyncIterator, Callable, Sequence
 
 from msgspec import Struct
 from msgspec.structs import replace
@@ -18,7 +18,7 @@ from incus_actors.actors.storage.messages import CopyVolume, ReceiveVolume
 from incus_actors.actors.storage.plans import renaming
 from incus_actors.drivers.storage import backup_files
 from incus_actors.drivers.storage.volume_frames import Unpacking
-from incus_actors.errors import BadRequestError, MemberError, NotFoundError
+from incus_actors.errors import ApiError, BadRequestError, MemberError, NotFoundError, OutcomeUnknownError
 from incus_actors.model import config_keys
 from incus_actors.model.caller import Caller, check_may_use
 from incus_actors.model.transaction import joined
@@ -120,8 +120,10 @@ class VolumeCopyService:
         caller: Caller | None = None,
         *,
         instead_of: int | None = None,
-    ) -> None:
-        """Make a copy on this member, which takes the place of `instead_of` in what its project may have. Raises ConflictError, NotFoundError, MemberError, DriverError."""
+        begun: Callable[[int], None] = lambda _id: None,
+    ) -> int:
+        """Make a copy on this member, which takes the place of `instead_of` in what its project may have, and return its id; `begun` is
+        told that before anything is in it. Raises ConflictError, NotFoundError, MemberError, DriverError."""
         tools = self._tools
         copy = self._find(project, post.source, caller)
         content = copy.source.content
@@ -139,10 +141,11 @@ class VolumeCopyService:
                 row = await self._volumes.new_row(plan, pool, project, whole, content, instead_of=instead_of)
             except NotFoundError as error:
                 raise MemberError(str(error)) from error
-
+            begun(row.id)
             found = [NewSnapshot(s.name, s.description, s.created_at, s.expires_at, s.config) for s in copy.snapshots]
             await tools.run(plan, lambda: tools.fill(row, found, lambda: self._fill(row, copy, report)), row.id)
         tools.created(row, caller)
+        return row.id
 
     def _find(self, project: str, source: VolumeSource, caller: Caller | None = None) -> _Copy:
         check_may_use(caller, source.project or project)
@@ -219,15 +222,27 @@ class VolumeCopyService:
         pool, project = post.pool or address.pool, post.project or address.project
         here = replace(address, member_id=tools.host.member_id())
         snapshots = tools.snapshots(row)
-        with tools.leaving(row):  # what an instance wrote from now on would be left behind
-            await self.copy(pool, project, target, report, caller, instead_of=row.id)
+        # What an instance wrote from now on would be left behind
+        with tools.leaving(row), contextlib.ExitStack() as afterwards:
+
+            def keep(new_id: int) -> None:
+                """The project has room for one of the two, so nobody may make it impossible to take the copy back."""
+                tools.host.leaving_volumes.add(new_id)
+                afterwards.callback(tools.host.leaving_volumes.discard, new_id)
+
+            new_id = await self.copy(pool, project, target, report, caller, instead_of=row.id, begun=keep)
             new = replace(here, pool=pool, project=project, name=post.name)
-            new_id = tools.find(new, here=True).id
-            if problem := await self._share_backups(row, new_id) or self._overtaken(row, snapshots):
-                await self._volumes.delete(new, caller)
-                raise MemberError(problem, status=400)
-            backups = transactions.pass_backups(row.id, new_id)
-            await tools.commit(joined(transactions.repoint(renaming(tools.host, row, post.name), pool), backups))
+            try:
+                if problem := await self._share_backups(row, new_id) or self._overtaken(row, snapshots):
+                    raise MemberError(problem, status=400)
+                backups = transactions.pass_backups(row.id, new_id)
+                await tools.commit(joined(transactions.repoint(renaming(tools.host, row, post.name), pool), backups))
+            except OutcomeUnknownError:  # the disks may yet follow
+                raise
+            except ApiError:
+                await self._volumes.delete(new, caller, moved=True)
+                raise
+            afterwards.close()  # it is the volume now
             with contextlib.suppress(NotFoundError):
                 await self._volumes.delete(here, caller, moved=True)
 

@@ -340,7 +340,7 @@ class VolumeService:
     # --- deleting -------------------------------------------------------------------------------------------
 
     async def delete(self, address: VolumeAddress, caller: Caller | None = None, *, moved: bool = False) -> None:
-        """Remove a volume with its snapshots; `moved`: as the end of its move. Raises NotFoundError, BadRequestError (in use), UnavailableError (its pool
+        """Remove a volume with its snapshots; `moved`: as the end of a move, the original or the copy that is taken back. Raises NotFoundError, BadRequestError (in use), UnavailableError (its pool
         is not there: only its row would go)."""
         tools = self._tools
         tools.check_type(address.type)

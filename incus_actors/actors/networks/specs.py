@@ -22,6 +22,7 @@ from incus_actors.state.queries.instances import InstanceRecord
 from incus_actors.state.queries.networks import NetworkRow
 
 _UNSAFE = re.compile(r"[^A-Za-z0-9_.-]")
+_FILE_MAX = 200  #: characters in the name of a file of dnsmasq's hosts
 
 
 def network_spec(
@@ -77,6 +78,8 @@ def _hosts(
     for record in instances:
         for device, given_options, hwaddr in nics_on(network, record):
             name = f"{record.project}_{record.name}.{_UNSAFE.sub('-', device)}"
+            if len(name) > _FILE_MAX:  # it would be refused, and all of this bridge with it
+                name = f"{record.id}.{device}"
             try:
                 options = filled(device, given_options, bridge, record.config)
                 addresses = [options.get(key, "") for key in ("ipv4.address", "ipv6.address")]

@@ -6,12 +6,14 @@ import asyncio
 
 import pytest
 from actor_kit import until
+from msgspec.structs import replace
 from network_kit import network_actor
 from service_kit import running_services
 
 from incus_actors.actors.host import Host
 from incus_actors.actors.networks import dnsmasq
 from incus_actors.actors.networks.messages import NETWORKS_PATH, ApplyNetwork, CollectLeases, Converge, NicsReady
+from incus_actors.actors.networks.specs import _hosts
 from incus_actors.drivers.base import DriverError, RunStatus
 from incus_actors.drivers.networks.dnsmasq import Lease
 from incus_actors.errors import MemberError
@@ -160,6 +162,19 @@ async def test_dhcp_knows_an_instance_before_it_starts(kit):
     await kit.actors.ref(NETWORKS_PATH).ask(NicsReady(record(kit)), deadline_s=5)
     assert kit.machine.served["br0"].hosts == {"default_c1.eth0": "10:66:6a:00:00:01,10.1.0.7,c1"}
     assert kit.machine.calls.count("ensure br0") == ensured  # the bridge has nothing to do with it
+
+
+async def test_long_names_cost_nobody_his_dhcp(kit):
+    """The name of its file was refused, and no instance on that bridge started any more."""
+    await add(kit)
+    await instance(kit)
+    await kit.sql(f"UPDATE instances_devices SET name = '{'d' * 64}'")
+    long = replace(record(kit), project="p" * 80, name="n" * 63)
+    long = replace(
+        long,
+        expanded_devices={name: {**one, "hwaddr": "10:66:6a:00:00:01"} for name, one in long.expanded_devices.items()},
+    )
+    assert list(_hosts("br0", {"ipv4.address": "10.1.0.1/24"}, [long], {})) == [f"1.{'d' * 64}"]
 
 
 async def test_dhcp_knows_nothing_of_a_tenants_instance_before_its_first_start(kit, monkeypatch):

@@ -41,7 +41,7 @@ from incus_actors.state.transactions.unchanged import CHANGED
 from incus_actors.tasks import spawn
 
 with lazy.imports():
-    from incus_actors.actors.images.transfers import Transfer, bytes_for, here_already, source_of
+    from incus_actors.actors.images.transfers import Transfer, as_successor, bytes_for, here_already, source_of
     from incus_actors.drivers.images.sources import Offer, RemoteImages
 
 _log = logging.getLogger(__name__)
@@ -389,8 +389,9 @@ class DownloadsActor(Actor):
             project_id = owner_id(database, wish.project, "images")
             if not project_id:
                 raise NotFoundError("Project not found")
-            profiles = instance_queries.profile_ids(database, wish.project, set(wish.profiles))
             known = queries.find(database, wish.project, files.fingerprint)
+            wish, same = as_successor(database, wish, known)
+            profiles = instance_queries.profile_ids(database, wish.project, set(wish.profiles))
             room = NOTHING if known else self._room(database, wish.project, files.size_bytes, wish.replaces)
         offer = replace(offer, properties={}, architecture="", created_at=0, expires_at=0) if wish.plain else offer
         properties = {**(offer.properties or metadata.properties), **wish.properties}
@@ -418,7 +419,7 @@ class DownloadsActor(Actor):
         )
         write = transactions.create if known is None else partial(transactions.adopt, known.id)
         try:
-            await self._host.commit(joined(write(new, replaces=wish.replaces), room))
+            await self._host.commit(joined(write(new, replaces=wish.replaces), room, same))
         except TransactionConflictError as conflict:
             if conflict.label == "alias":
                 taken = [name for name, _ in wish.aliases if queries.alias(self._host.database(), wish.project, name)]

@@ -8,15 +8,22 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Callable, Iterable
 from contextlib import ExitStack
-from typing import Final
+from typing import TYPE_CHECKING, Final
 
 import msgspec
 
 from incus_actors.drivers.images.base import ImageFiles, ImageMetadata
 from incus_actors.drivers.images.sources import Offer
+from incus_actors.errors import NotFoundError
 from incus_actors.model.images import Image, ImageOrigin
+from incus_actors.model.transaction import NOTHING, Transaction
 from incus_actors.state.queries import images as queries
+from incus_actors.state.reader import Reader
+from incus_actors.state.transactions import unchanged
 from incus_actors.state.transactions.images import NewSource
+
+if TYPE_CHECKING:
+    from incus_actors.actors.images.downloads import Wish
 
 LOOK_S: Final = 0.1
 LOOK_BYTES: Final = 64 << 10  #: a thousand that stand still cost no look at the database
@@ -59,3 +66,19 @@ def source_of(origin: ImageOrigin, follow: str) -> NewSource | None:
     numbers = {name: number for number, name in queries.PROTOCOLS.items()}
     number = numbers.get(origin.protocol, 0)
     return NewSource(origin.server, number, origin.certificate, follow, confined=origin.confined)
+
+
+def as_successor(db: Reader, wish: Wish, known: queries.ImageRecord | None) -> tuple[Wish, Transaction]:
+    """Return a wish with what the image that it replaces is by now, and the guard of that: it may have been closed to strangers during
+    the download. `known`: the new one, if it is there. Raises NotFoundError if the old one was deleted."""
+    old = queries.by_id(db, wish.replaces) if wish.replaces else None
+    if old is not None:
+        image, same = old.image, Transaction((), (unchanged.since_now(db, unchanged.IMAGE, old.id),))
+    elif not wish.replaces:
+        return wish, NOTHING
+    elif known is not None:  # another refresh was faster
+        image, same = known.image, NOTHING
+    else:
+        raise NotFoundError("The image was deleted while it was refreshed")
+    now = {"public": image.public, "auto_update": image.auto_update, "profiles": tuple(image.profiles)}
+    return msgspec.structs.replace(wish, **now), same

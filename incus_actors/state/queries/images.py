@@ -63,6 +63,11 @@ def own_of(db: Reader, project: str) -> list[ImageRecord]:
     return _load(db, "i.project_id = ? AND NOT i.cached", (owner_id(db, project, "images"),))
 
 
+def by_id(db: Reader, image_id: int) -> ImageRecord | None:
+    """Return an image of whatever project, or None."""
+    return next(iter(_load(db, "i.id = ?", (image_id,))), None)
+
+
 def kept_up(db: Reader) -> list[ImageRecord]:
     """Return the images of all projects that time changes, newest last: cached or updated ones. They lack properties and aliases, of which
     tenants and others' servers may have written very many."""

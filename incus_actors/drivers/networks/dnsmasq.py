@@ -49,6 +49,8 @@ _LEFT_S: Final = 600.0  #: a nic that has been taken out of the hosts may be the
 _RAW: Final = "dnsmasq.raw"
 _READY: Final = "dnsmasq.pid"
 _HOST_FILE = re.compile(r"[A-Za-z0-9_.-]{1,200}\Z")
+#: What dnsmasq reads as an order, or as the time of a lease, where a host's name stands.
+_NO_NAME = re.compile(r"infinite|ignore|[0-9]*[smhdwSMHDW]?")
 
 
 def wanted(config: Config) -> bool:
@@ -163,7 +165,8 @@ def host_line(hwaddr: str, addresses: Sequence[str], name: str, config: Config) 
     if (config.get("dns.mode") or "managed") == "managed":
         if hostname_problem(name):
             raise ValueError(f"{name!r} is no host name")
-        parts.append(name)
+        # Without a name its client could choose any, a neighbour's too
+        parts.append(f"{name}.{network_domain(config)}" if _NO_NAME.fullmatch(name) else name)
     return ",".join(parts)
 
 

@@ -275,3 +275,9 @@ def test_an_address_with_anything_behind_it_is_none(text):
         host_line("10:66:6a:00:00:01", [text], "c1", {})
     with pytest.raises(ValueError, match="Invalid MAC"):
         host_line(f"10:66:6a:00:00:01{text[-1]}", [], "c1", {})
+
+
+@pytest.mark.parametrize("name", ["infinite", "ignore", "45m", "h"])
+def test_no_name_of_an_instance_is_an_order_to_dnsmasq(name):
+    """It had no name there, and its client chose that of a neighbour."""
+    assert host_line("10:66:6a:00:00:01", [], name, {}) == f"10:66:6a:00:00:01,{name}.incus"

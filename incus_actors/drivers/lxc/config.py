@@ -173,25 +173,32 @@ def host_interface(spec: InstanceSpec, device: str) -> str:
     """Return the name of a nic's end on the host, at most 15 characters: the same as long as pool, project, instance and device
     keep their names. A nic without one has that name while it is made."""
     if spec.devices[device].get("nictype") in ("macvlan", "physical"):
-        return f"mac{zlib.crc32(f'{spec.volume_dir}/{device}'.encode()):08x}"
+        return _device_interface("mac", spec, device)
     known = spec.devices[device].get("host_name") or spec.config.get(f"volatile.{device}.host_name", "")
     if known and _INTERFACE.fullmatch(known):
         return known
-    # A tenant can name a device so that its checksum is that of a neighbour's, who then doesn't start
-    if spec.restricted:
-        digest = hashlib.sha256(f"{spec.volume_dir}/{device}".encode()).digest()
-        return f"veth{base64.b32encode(digest)[:11].decode().lower()}"
-    return f"veth{zlib.crc32(f'{spec.volume_dir}/{device}'.encode()):08x}"
+    return _device_interface("veth", spec, device)
+
+
+def _device_interface(prefix: str, spec: InstanceSpec, device: str) -> str:
+    place = f"{spec.volume_dir}/{device}"
+    return _hashed(prefix, place) if spec.restricted else f"{prefix}{zlib.crc32(place.encode()):08x}"
+
+
+def _hashed(prefix: str, text: str) -> str:
+    """Return a name as long as an interface's may be. A tenant can name a device so that a checksum is that of a neighbour's, who then
+    doesn't start."""
+    return (prefix + base64.b32encode(hashlib.sha256(text.encode()).digest()).decode().lower())[:15]
 
 
 def peer_interface(host_name: str) -> str:
     """Return the name of a pair's other end while it is on the host."""
-    return f"in{zlib.crc32(host_name.encode()):08x}"
+    return _hashed("in", host_name)
 
 
 def temporary_interface(host_name: str) -> str:
     """Return the name that a pair's end on the host has until it is marked as ours: nobody else's looks like that."""
-    return f"ia{zlib.crc32(host_name.encode()):08x}"
+    return _hashed("ia", host_name)
 
 
 def lxc_config(spec: InstanceSpec, facts: LxcMachine) -> list[tuple[str, str]]:

@@ -15,6 +15,7 @@ from incus_actors.drivers.lxc.config import (
     host_interface,
     lxc_config,
     peer_interface,
+    temporary_interface,
     validate,
 )
 from incus_actors.drivers.lxc.driver import LxcDriver
@@ -264,9 +265,12 @@ async def test_files_that_may_not_change_owners(tmp_path: Path, monkeypatch: pyt
         await LxcDriver(tmp_path).prepare(replace(spec, config={"security.protection.shift": "true"}))
 
 
-def test_a_tenant_can_not_work_out_a_device_that_gets_a_neighbours_interface(tmp_path):
+@pytest.mark.parametrize("kind", ["p2p", "macvlan"])
+def test_a_tenant_can_not_work_out_a_device_that_gets_a_neighbours_interface(tmp_path, kind):
     """Checksums of these two are equal, whatever stands before them."""
-    devices = {name: {"type": "nic", "nictype": "p2p"} for name in ("plumless", "buckeroo")}
+    devices = {name: {"type": "nic", "nictype": kind} for name in ("plumless", "buckeroo")}
     spec = InstanceSpec("c1", "p", tmp_path, tmp_path, tmp_path, config={}, devices=devices, restricted=True)
     names = {host_interface(spec, name) for name in devices}
     assert [len(name) for name in names] == [15, 15]
+    for passing in (peer_interface, temporary_interface):
+        assert passing("plumless") != passing("buckeroo")

@@ -361,7 +361,10 @@ class GivenVolumes:
 def giving(host: Host, record: InstanceRecord) -> contextlib.AbstractContextManager[None]:
     """Have a driver give an instance its devices in this block: its custom volumes keep their places. Raises BadRequestError."""
     devices = filter(is_volume, record.expanded_devices.values())
-    return host.given.giving(record.id, frozenset(_row(host, record.project, device).id for device in devices))
+    volumes = frozenset(_row(host, record.project, device).id for device in devices)
+    if any(other != record.id for one in volumes for other in plan_queries.restored_with(host.database(), one)):
+        raise BadRequestError("Failed loading custom volume: It is being restored with another instance")
+    return host.given.giving(record.id, volumes)
 
 
 def volumes_of(host: Host, project: str, devices: Devices) -> list[VolumeSpec]:

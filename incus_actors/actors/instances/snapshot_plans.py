@@ -193,6 +193,7 @@ class SnapshotPlans:
         return record, next((one for one in of_instance if one.name == work.details[NAME]), None)
 
     async def _restore(self, work: Work) -> None:
+        self._attached.check_unused(work)
         record, found = self._wanted(work)
         if found is not None:  # with the size that it will be said to have
             devices = await restored_devices(self._host, record, found)

@@ -18,7 +18,8 @@ from incus_actors.actors.storage.growth import check_fits
 from incus_actors.actors.storage.messages import CreateSnapshot, DeleteSnapshot, RestoreSnapshot
 from incus_actors.domain.instance_config import is_true
 from incus_actors.domain.instances import expand_devices
-from incus_actors.errors import BadRequestError
+from incus_actors.drivers.base import RunStatus
+from incus_actors.errors import BadRequestError, NotFoundError
 from incus_actors.model.transaction import Transaction, joined
 from incus_actors.state.queries import volumes as queries
 from incus_actors.state.queries.attached import AttachedVolumes
@@ -114,6 +115,19 @@ class AttachedSteps:
             check_left_alone(self._host, volume)
             if any(one.phase for one in _snapshots(self._host, volume)):
                 raise BadRequestError(f'Its volume "{volume.name}" is busy with a snapshot')
+
+    def check_unused(self, work: Work) -> None:
+        """Raise BadRequestError if another instance got one of the volumes just before the plan of a restore began. Since then none does
+        (`giving` in actors/instances/disks.py)."""
+        for volume, _ in self._named(work):
+            if self._host.given.is_held(volume.id, self._runs):
+                raise BadRequestError(f'Its volume "{volume.name}" is used by another instance, too')
+
+    def _runs(self, instance_id: int) -> bool:
+        try:
+            return self._host.status(self._host.record(instance_id)) is not RunStatus.STOPPED
+        except NotFoundError:
+            return False  # it has left
 
     async def create(self, work: Work, snapshot: InstanceSnapshotRow) -> Transaction | None:
         """Make the files and return the rows: nobody sees one of them before all are whole. Raises ApiError."""

@@ -110,6 +110,11 @@ def with_volume(db: Reader, volume_id: int) -> bool:
     return bool(_load(db, WITH_VOLUME, (volume_id,)))
 
 
+def restored_with(db: Reader, volume_id: int) -> list[int]:
+    """Return the ids of the instances with which a volume goes back to a snapshot."""
+    return [plan.subject_id for plan in _load(db, WITH_VOLUME, (volume_id,)) if plan.kind == "instance.restore"]
+
+
 def phases(db: Reader, subject: str) -> dict[int, Phase]:
     """Return what is done to objects that can't be used meanwhile, by id."""
     if not there(db):

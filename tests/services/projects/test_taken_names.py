@@ -9,7 +9,7 @@ import pytest
 from instance_kit import ignore
 
 from incus_actors.actors.instances import disks
-from incus_actors.actors.storage.attached_snapshots import KEY
+from incus_actors.actors.storage.attached_snapshots import KEY, AttachedSteps
 from incus_actors.drivers.base import DriverError
 from incus_actors.errors import ApiError
 from incus_actors.model.instances import InstanceBackupsPost, InstancePatch, InstancePost, InstanceSnapshotsPost
@@ -169,3 +169,22 @@ async def test_backups_of_a_machine_are_found_as_those_of_a_container(machine):
     await backups.create("default", "c1", backups.check_new("default", "c1", InstanceBackupsPost(name="b")))
     await machine.execute("UPDATE storage_volumes SET type = 3 WHERE type = 0")
     assert instance_backups(machine.database)
+
+
+@pytest.mark.parametrize("early", [True, False])
+async def test_no_other_instance_runs_with_a_volume_that_goes_back_with_its_own(machine, monkeypatch, early):
+    """What it wrote was lost."""
+    life, snapshots = machine.instances.life, machine.instances.snapshots
+    await life.patch("default", "c1", InstancePatch(config={KEY: "true"}))
+    await snapshots.create("default", "c1", InstanceSnapshotsPost(name="t"))
+    await machine.create("c2", source=NOTHING, devices=root("1MiB"), start=True)
+    where = (disks, "look") if early else (AttachedSteps, "restore")
+    end = await held(monkeypatch, *where, snapshots.restore("default", "c1", "t"))
+    monkeypatch.undo()
+    attaching = life.patch("default", "c2", InstancePatch(devices={"v": life.record("default", "c1").devices["v"]}))
+    if early:
+        await attaching
+        await refused(end(), "is used by")
+    else:
+        await refused(attaching, "being restored")
+        await end()

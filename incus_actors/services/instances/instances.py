@@ -373,6 +373,8 @@ class InstanceService:
             self._check_root(record, devices)
             expanded = rules.expand_config(layers, change.config)
             room = project_guard.check_update(snapshot, record, expanded, devices)
+            if (tuple(put.profiles or ()), change.devices) != (record.profiles, record.devices):
+                room = joined(room, project_guard.root_kept(snapshot, record.project))
         return Update(change, expanded, devices, joined(Transaction((), (guard,)), room), caller, tuple(layers))
 
     def _checked_change(

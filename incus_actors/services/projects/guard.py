@@ -322,6 +322,13 @@ def check_update(db: Reader, record: InstanceRecord, config: Config, devices: De
     return _check_changed(db, "instance", project, [changed])
 
 
+def root_kept(db: Reader, project: str, *, profile: bool = False) -> Transaction:
+    """Return what must be in the transaction that gives an instance, or a `profile`, other devices: root disks were checked for this moment."""
+    owner = project_queries.owner_id(db, project, "profiles")
+    key = transactions.PROFILE_ROOTS if profile else transactions.INSTANCE_ROOTS
+    return transactions.roots(owner, key, project_queries.taken(db, owner))
+
+
 def check_moved_disk(db: Reader, record: InstanceRecord, project: str, new: Subject) -> None:
     """Raise BadRequestError if an instance would count for less than its root disk is, in the `project` and pool that it moves to: that
     arrives as large as it is."""

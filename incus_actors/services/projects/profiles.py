@@ -153,6 +153,7 @@ class ProfileService:
             guards = transactions.profile_guards(row.id, row.description, row.config, row.devices)
             layer = ProfileLayer(name, config, devices)
             if _places(row.devices) != _places(devices):
+                room = joined(room, project_guard.root_kept(self._database, owner.name, profile=True))
                 guards = (*guards, self._check_root_disk(row, layer))
             # What such an instance becomes was held against its project's limits with the profile as it was
             if _counted(row.config, row.devices) != _counted(config, devices):

@@ -10,12 +10,15 @@ from collections.abc import Iterable, Mapping
 from typing import Final
 
 from incus_actors.domain.project_limits import Growth
-from incus_actors.model.transaction import Guard, Statement, Transaction
+from incus_actors.model.transaction import Guard, Statement, Transaction, joined
 from incus_actors.state.queries.devices import FURTHER
 from incus_actors.state.transactions.unchanged import CHANGED
 
 INSTANCES: Final = "instances"  #: counts changes of a project's instances
 PROFILES: Final = "profiles"  #: counts changes of a project's profiles
+#: These count changes, also without limits, that may decide which root disk an instance has. They are of the project that owns the profiles.
+INSTANCE_ROOTS: Final = "roots/instances"
+PROFILE_ROOTS: Final = "roots/profiles"
 _MOST: Final = (1 << 62) - 1  #: a counter begins anew behind it: only differences matter
 _RAISE: Final = (
     "INSERT INTO counters (name, value) VALUES (?, ?)"
@@ -59,3 +62,10 @@ def unchanged(name: str, taken: Mapping[str, int]) -> Transaction:
     """Return the guard that nobody has noted a change since. Conflict CHANGED."""
     sql = "SELECT IFNULL(MAX(value), 0) FROM counters WHERE name = ?"
     return Transaction((), (Guard(sql, (name,), ((taken.get(name, 0),),), CHANGED),))
+
+
+def roots(owner_id: int, key: str, taken: Mapping[str, int]) -> Transaction:
+    """Return what goes with a change of the kind `key` that was found to leave all instances their root disks: two that do so alone may not
+    together. Those of instances don't concern each other. Conflict CHANGED."""
+    others = (PROFILE_ROOTS,) if key == INSTANCE_ROOTS else (PROFILE_ROOTS, INSTANCE_ROOTS)
+    return joined(changed(counter(owner_id, key)), *(unchanged(counter(owner_id, one), taken) for one in others))

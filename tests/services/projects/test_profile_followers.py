@@ -11,9 +11,10 @@ from instance_kit import Machine, ignore, machines, until
 from msgspec.structs import replace
 
 from incus_actors.drivers.base import DriverError
-from incus_actors.errors import ConflictError, MemberError
+from incus_actors.errors import ApiError, ConflictError, MemberError
 from incus_actors.model.instances import (
     InstancePatch,
+    InstancePut,
     InstanceSnapshotsPost,
     InstanceSource,
     InstancesPost,
@@ -220,3 +221,31 @@ async def test_a_change_that_was_worked_out_before_brings_back_no_old_profile(tw
     monkeypatch.setattr(life, "_ask", late)
     await life.patch("default", "c1", InstancePatch(description="x"))
     assert given(two)[0] == ["d", "root"]
+
+
+@pytest.mark.parametrize("late", ["instance", "profile"])
+async def test_changes_of_an_instance_and_a_profile_do_not_take_its_root_disk_together(tmp_path, monkeypatch, late):
+    """Each left it the one that the other took."""
+    async with machines(tmp_path) as (machine,):
+        life, profiles, consensus = machine.instances.life, service(machine), machine.server.consensus
+        await machine.create(
+            "c1", source=InstanceSource(type="none"), devices=profiles.get("default", "default").devices
+        )
+        changes = {
+            "instance": lambda: life.update(
+                "default", "c1", InstancePut(config=machine.config("c1"), profiles=["default"])
+            ),
+            "profile": lambda: profiles.update("default", "default", ProfilePut()),
+        }
+        second, (first,) = changes.pop(late), changes.values()
+        where = (life, "_ask") if late == "instance" else (consensus, "propose")
+
+        async def overtaken(*arguments, **rest):
+            monkeypatch.undo()
+            await first()
+            return await getattr(*where)(*arguments, **rest)
+
+        monkeypatch.setattr(*where, overtaken)
+        with pytest.raises(ApiError, match="root disk"):
+            await second()
+        assert "root" in life.record("default", "c1").expanded_devices

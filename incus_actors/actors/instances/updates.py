@@ -20,7 +20,7 @@ from incus_actors.actors.instances.profile_update import ProfileUpdate, check_st
 from incus_actors.actors.runtime.system import ActorSystem
 from incus_actors.actors.storage.messages import ActivateVolume, ResizeVolume
 from incus_actors.actors.storage.open_files import limit_of
-from incus_actors.domain.instance_config import DISK_SIZE, HELD, parse_size
+from incus_actors.domain.instance_config import DISK_SIZE, parse_size
 from incus_actors.domain.instances import check_hotplug, check_state_kept, root_disk
 from incus_actors.domain.project_limits import larger
 from incus_actors.drivers.base import DriverError, RunStatus
@@ -34,7 +34,8 @@ from incus_actors.state.transactions import instances as transactions
 
 _log = logging.getLogger(__name__)
 
-_KEPT = ("limits.memory", "limits.processes")  #: of which a container can't be made to give back what it uses
+#: Of which an instance can't be made to give back what it uses. A machine never gets more memory than it began with, which counts.
+_KEPT = {"container": ("limits.memory", "limits.processes"), "virtual-machine": ("limits.cpu",)}
 _TOGETHER = ("security.syscalls.", ("security.csm", "security.secureboot"))  #: keys of which some exclude others
 
 
@@ -92,7 +93,7 @@ class Updates:
         except ApiError:
             try:
                 if running:
-                    await self._back(before, first)
+                    await self._follow(self.profiles.wanted(before))
             finally:
                 if not grows:
                     await self._resize_root(after, before)
@@ -113,7 +114,12 @@ class Updates:
         if running:
             self.profiles.took(first)
             if first != after:
-                await self._follow(self.profiles.wanted(after))
+                try:
+                    await self._follow(self.profiles.wanted(after))
+                except ApiError as error:
+                    raise MemberError(
+                        f"Saved, but the running instance has not got its higher limits: {error}"
+                    ) from error
                 self.profiles.took(after)
             self._host.guests.changed(after)
             await self._note_nics(after)
@@ -121,11 +127,11 @@ class Updates:
         return problem
 
     def _not_raised(self, before: InstanceRecord, after: InstanceRecord) -> InstanceRecord:
-        """Return what a container becomes, with no more memory and processes than it has, where its project counts them."""
+        """Return what an instance becomes, with no more of what it would keep than it has, where its project counts them."""
         project = projects.project(self._host.database(), before.project)
         old, new = before.expanded_config, dict(after.expanded_config)
-        counted = project.config if project is not None and before.type == "container" else {}
-        for key in _KEPT:
+        counted = project.config if project is not None else {}
+        for key in _KEPT[before.type]:
             if counted.get(key) and key in old and larger(key, old[key], new.get(key, "")) != old[key]:
                 new[key] = old[key]
         return replace(after, expanded_config=new)
@@ -181,17 +187,7 @@ class Updates:
         try:
             await self._follow(self.profiles.wanted(after))
         except ApiError:
-            await self._back(before, after)
-            raise
-
-    async def _back(self, before: InstanceRecord, given: InstanceRecord) -> None:
-        """Take back what it was `given`, or have that count: a machine keeps its processors if it likes. Raises ApiError."""
-        try:
             await self._follow(self.profiles.wanted(before))
-        except ApiError:
-            old, new = before.expanded_config, given.expanded_config
-            most = {key: larger(key, old[key], new.get(key, "")) for key in HELD if key in old}
-            await self._note_held(replace(before, expanded_config={**old, **most}))
             raise
 
     async def _resize_root(self, before: InstanceRecord, after: InstanceRecord) -> None:

@@ -10,7 +10,9 @@ from unittest import mock
 
 import pytest
 from instance_kit import chunks, ignore, machines, served
+from msgspec.structs import replace
 
+from incus_actors.actors.instances.updates import Updates
 from incus_actors.domain.instance_config import DISK_SIZE
 from incus_actors.drivers.storage.specs import Usage
 from incus_actors.errors import BadRequestError, ForbiddenError, MemberError, NotFoundError
@@ -322,22 +324,24 @@ async def test_a_container_gets_more_only_when_that_counts_and_keeps_nothing_of_
     assert given[2:] == [("64MiB", "64MiB", "1"), ("900MiB", "900MiB", "1")]
 
 
-async def test_processors_that_a_failed_change_cannot_take_back_count(machine, monkeypatch):
+async def test_a_machine_gets_more_processors_only_when_they_count(machine, monkeypatch):
+    """It may keep them, and those of several changes that failed at once were more than the project has."""
+    life, given = machine.instances.life, []
     await machine.create("c1", source=NOTHING, devices=root("5MiB"), config={"limits.cpu": "1"}, start=True)
     await limit(machine, limits__cpu="4")
+    not_raised = Updates._not_raised
+
+    def as_a_machine(self, before, after):
+        return not_raised(self, replace(before, type="virtual-machine"), after)
 
     async def apply_limits(spec) -> None:
-        if spec.config["limits.cpu"] == "1":
-            raise BadRequestError("it keeps them")
+        given.append((spec.config["limits.cpu"], machine.config("c1")["limits.cpu"]))
+        if spec.config["limits.cpu"] == "4":
+            raise BadRequestError("it has no room")
 
-    async def resize_volume(_volume, size: int) -> None:
-        if size < 5 << 20:
-            raise MemberError("more is in it")
-
+    monkeypatch.setattr(Updates, "_not_raised", as_a_machine)
     monkeypatch.setattr(machine.driver, "apply_limits", apply_limits)
-    monkeypatch.setattr(machine.storage, "resize_volume", resize_volume)
-    change = InstancePatch(config={"limits.cpu": "4"}, devices=root("1MiB"))
-    with pytest.raises(MemberError, match="keeps them"):
-        await machine.instances.life.patch("default", "c1", change)
-    with pytest.raises(MemberError, match=r"limits\.cpu"):
-        await machine.create("c2", source=NOTHING, devices=root("1MiB"), config={"limits.cpu": "1"})
+    await life.patch("default", "c1", InstancePatch(config={"limits.cpu": "3"}))
+    assert given == [("1", "1"), ("3", "3")]
+    with pytest.raises(MemberError, match=r"Saved, but .* no room"):
+        await life.patch("default", "c1", InstancePatch(config={"limits.cpu": "4"}))

@@ -262,6 +262,19 @@ def check_same(host: Host, row: VolumeRow, snapshot: str) -> None:
         raise BadRequestError(f'Volume "{row.name}" is being refreshed')
 
 
+def snapshot_ids(host: Host, row: VolumeRow) -> dict[str, int]:
+    """Return what the names of a volume's snapshots mean now, for who reads them later."""
+    return {one.name: one.id for one in queries.snapshots(host.database(), [row.id], whole=False).get(row.id, [])}
+
+
+def check_named(host: Host, snapshot: str, ids: Mapping[str, int]) -> None:
+    """Raise ConflictError unless a name still means the snapshot that it did in `snapshot_ids`."""
+    if snapshot in ids and [one.name for one in queries.snapshots_by_ids(host.database(), [ids[snapshot]])] != [
+        snapshot
+    ]:
+        raise ConflictError(f'Snapshot "{snapshot}" has been renamed or deleted meanwhile')
+
+
 def _subject(host: Host, row: VolumeRow) -> tuple[str, int]:
     """Return what the plan is about that refreshes a volume."""
     record = None if row.type == "custom" else instance_queries.find(host.database(), row.project, row.name)
@@ -291,10 +304,11 @@ def reading(host: Host, row: VolumeRow, snapshot: str) -> Iterator[None]:
 
 
 async def read_later(
-    host: Host, row: VolumeRow, snapshot: str, chunks: AsyncGenerator[bytes, None]
+    host: Host, row: VolumeRow, snapshot: str, ids: Mapping[str, int], chunks: AsyncGenerator[bytes, None]
 ) -> AsyncGenerator[bytes, None]:
-    """Yield such bytes while `reading`: they begin when whoever takes them has taken all that comes before."""
+    """Yield such bytes while `reading`: they begin when whoever takes them has taken all that comes before. `ids`: see `check_named`."""
     async with contextlib.aclosing(chunks):
+        check_named(host, snapshot, ids)
         with reading(host, row, snapshot):
             async for chunk in chunks:
                 yield chunk

@@ -15,6 +15,7 @@ from typing import Any
 from msgspec import Struct
 
 from incus_actors.actors.host import STORAGE_PATH, Host
+from incus_actors.actors.instances.disks import snapshot_ids
 from incus_actors.actors.instances.snapshot_plans import check_idle
 from incus_actors.actors.runtime.system import ActorSystem
 from incus_actors.actors.storage.messages import ActivateVolume
@@ -59,6 +60,7 @@ class Departing(Struct, frozen=True):
     """An instance, or one `snapshot` of it, that a client wants to have elsewhere."""
 
     record: InstanceRecord
+    ids: Mapping[str, int]  #: which snapshots their names meant when it was asked for
     snapshot: str = ""
     alone: bool = False
 
@@ -100,7 +102,8 @@ class InstanceMigrationService:
             raise NotImplementedHereError(
                 "A machine's memory goes to no other server", remedy="--stateless leaves it out"
             )
-        return Departing(record, snapshot, post.instance_only or bool(snapshot))
+        ids = snapshot_ids(self._host, root_volume(self._host.database(), record))
+        return Departing(record, ids, snapshot, post.instance_only or bool(snapshot))
 
     async def send(self, departing: Departing, line: Line, caller: Caller | None = None) -> None:
         """Send it, and return when the other server has it. Raises ApiError."""
@@ -113,7 +116,8 @@ class InstanceMigrationService:
         )
         row = root_volume(self._host.database(), record)
         shown = {_NAMES.get(name, name): value for name, value in index.items()}
-        await self._migrator.send(Parcel(row, header, shown, departing.snapshot), line, caller)
+        ids = departing.ids if departing.snapshot else snapshot_ids(self._host, row)
+        await self._migrator.send(Parcel(row, header, shown, ids, departing.snapshot), line, caller)
 
     # --- from another server --------------------------------------------------------------------------------
 

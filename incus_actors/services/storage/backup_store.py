@@ -17,7 +17,7 @@ from msgspec import Struct, field
 
 from incus_actors import lazy
 from incus_actors.actors.host import Host
-from incus_actors.actors.instances.disks import read_later, still
+from incus_actors.actors.instances.disks import read_later, snapshot_ids, still
 from incus_actors.actors.plans.plans import Plans, busy
 from incus_actors.actors.storage.plans import NAME, VOLUME
 from incus_actors.consensus.commit import DuplicateError
@@ -188,7 +188,7 @@ class BackupStore:
     ) -> AsyncIterator[list[FileItem | TreeItem]]:
         """Give what an archive consists of, in order, for as long as the block lasts. `path`: where it may spool."""
         contents.check()
-        volume = contents.volume
+        volume, ids = contents.volume, snapshot_ids(self._host, contents.row)
         driver = self._host.storage[contents.volume.pool.driver]
         form = driver.stream_formats[0]
         optimized = post.optimized_storage and form not in (TAR, RAW)
@@ -198,13 +198,13 @@ class BackupStore:
         items: list[FileItem | TreeItem] = [FileItem(backup_files.INDEX, len(index), backup_files.bytes_of(index))]
         async with contextlib.AsyncExitStack() as held:
             if optimized:
-                items += self._streams(contents, form, path.with_name(f"{path.name}.stream"))
+                items += self._streams(contents, ids, form, path.with_name(f"{path.name}.stream"))
             else:
                 for name in (*contents.snapshots, ""):
                     prefix = backup_prefix(name, volume.kind)
                     found = await held.enter_async_context(driver.readable(volume, name))
                     contents.check()
-                    later = partial(read_later, self._host, contents.row, name)
+                    later = partial(read_later, self._host, contents.row, name, ids)
                     if volume.is_disk:
                         disk = await _disk(found, f"{prefix}.img")
                         items.append(
@@ -219,11 +219,11 @@ class BackupStore:
                         items.append(FileItem(f"{prefix}/{file_name}", len(data), backup_files.bytes_of(data)))
             yield items
 
-    def _streams(self, contents: Contents, form: str, path: Path) -> Iterator[TreeItem]:
+    def _streams(self, contents: Contents, ids: Mapping[str, int], form: str, path: Path) -> Iterator[TreeItem]:
         """Give the streams of the driver's own format, each as a file. One after the other they wait at `path` until they are whole."""
         driver, volume, parent = self._host.storage[contents.volume.pool.driver], contents.volume, ""
         for name in (*contents.snapshots, ""):
-            chunks = read_later(self._host, contents.row, name, driver.send(volume, name, form, parent=parent))
+            chunks = read_later(self._host, contents.row, name, ids, driver.send(volume, name, form, parent=parent))
             yield TreeItem(as_file(f"{backup_prefix(name, volume.kind)}.bin", chunks, path))
             parent = name
 

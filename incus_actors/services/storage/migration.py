@@ -9,7 +9,7 @@ from __future__ import annotations
 
 import asyncio
 import json
-from collections.abc import AsyncIterator, Awaitable, Callable, Collection, Iterable
+from collections.abc import AsyncIterator, Awaitable, Callable, Collection, Iterable, Mapping
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import aclosing, asynccontextmanager, suppress
 from datetime import datetime
@@ -21,7 +21,7 @@ from msgspec import Struct
 from msgspec.structs import replace
 
 from incus_actors.actors.host import STORAGE_PATH, Host
-from incus_actors.actors.instances.disks import check_same, held, reading, spec_of
+from incus_actors.actors.instances.disks import check_named, check_same, held, reading, spec_of
 from incus_actors.actors.runtime.system import ActorSystem
 from incus_actors.actors.storage.messages import Bring, CreateVolume, ReceiveVolume, RefreshVolume
 from incus_actors.drivers import rsync
@@ -64,11 +64,12 @@ class Line(Struct, frozen=True):
 
 class Parcel(Struct, frozen=True):
     """What is sent: a volume with `snapshots`, or one `snapshot` of it as if it were the volume. `header` is the offer without
-    formats, `index` what Incus writes into its backups, too."""
+    formats, `index` what Incus writes into its backups, too, `ids` which snapshots their names mean."""
 
     row: VolumeRow
     header: Header
     index: Any
+    ids: Mapping[str, int]
     snapshot: str = ""
 
 
@@ -123,6 +124,8 @@ class VolumeMigrator:
         form = wanted.ours[0] if wanted.ours else ""
         if form not in ("", WHOLE, SUMS):
             check_same(self._host, parcel.row, parcel.snapshot)
+            for name in (*offered, parcel.snapshot):
+                check_named(self._host, name, parcel.ids)
             request = StreamRequest(parcel.row.id, (form,), volume_only=not offered, snapshot=parcel.snapshot)
             async with aclosing(self._sender.open(request)) as chunks:
                 async for chunk in chunks:
@@ -133,6 +136,7 @@ class VolumeMigrator:
         if not form and volume.kind == "virtual-machine":
             raise NotImplementedHereError("Virtual machines can't be copied to a real Incus yet", remedy="export it")
         for name in (*names, parcel.snapshot):
+            check_named(self._host, name, parcel.ids)
             with reading(self._host, parcel.row, name):
                 async with held(self._host, volume, name), driver.readable(volume, name) as path:
                     await rsync.send(path, files, whole=bool(form), sums=form == SUMS)

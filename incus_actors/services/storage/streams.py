@@ -13,7 +13,7 @@ from typing import Protocol
 
 from msgspec import Struct
 
-from incus_actors.actors.instances.disks import read_later, still
+from incus_actors.actors.instances.disks import read_later, snapshot_ids, still
 from incus_actors.drivers.rsync import Wire
 from incus_actors.drivers.storage.base import RAW, TAR, choose_form
 from incus_actors.drivers.storage.volume_frames import Head, lent, pack
@@ -70,12 +70,12 @@ class VolumeSender:
         driver, volume = tools.driver(row), tools.spec(row)
         form = choose_form(row.content, driver.stream_formats, request.forms)
         names = [] if request.volume_only or request.snapshot else self._snapshots(row)
-        optimized = form not in (TAR, RAW)
+        optimized, ids = form not in (TAR, RAW), snapshot_ids(tools.host, row)
 
         def open_item(item: str, before: str) -> AsyncGenerator[bytes, None]:
             snapshot = item or request.snapshot
             chunks = driver.send(volume, snapshot, form, parent=before if optimized else "")
-            return read_later(tools.host, row, snapshot, still(tools.host, volume, snapshot, chunks))
+            return read_later(tools.host, row, snapshot, ids, still(tools.host, volume, snapshot, chunks))
 
         stream = pack(Head(form, (*names, "")), open_item)
         limit = tools.pool(row.pool).config_on(tools.host.member_id()).get("rsync.bwlimit", "")

@@ -70,7 +70,7 @@ class VolumeMigrationService:
                 for one in found
             ],
         }
-        await self._migrator.send(Parcel(row, header, index), line, caller)
+        await self._migrator.send(Parcel(row, header, index, {one.name: one.id for one in found}), line, caller)
 
     # --- from another server --------------------------------------------------------------------------------
 

@@ -343,7 +343,7 @@ async def test_who_was_kept_waiting_reads_neither_another_volume_nor_a_half(mach
     with pytest.raises(ApiError, match=meanwhile):
         await refreshes.files.of(row, "", ignore)("", tmp_path / "copy")
     with pytest.raises(ApiError, match=meanwhile):
-        await VolumeMigrator(machine.host, None, None)._files(Parcel(row, Header(), None), Header(), None)
+        await VolumeMigrator(machine.host, None, None)._files(Parcel(row, Header(), None, {}), Header(), None)
     if meanwhile == "refreshed":
         await end()
 

@@ -13,8 +13,13 @@ from incus_actors.actors.storage.attached_snapshots import KEY, AttachedSteps
 from incus_actors.drivers.base import DriverError
 from incus_actors.errors import ApiError
 from incus_actors.model.instances import InstanceBackupsPost, InstancePatch, InstancePost, InstanceSnapshotsPost
-from incus_actors.model.volumes import SnapshotsPost, VolumePost, VolumesPost
+from incus_actors.model.migration import Header
+from incus_actors.model.volumes import BackupsPost, SnapshotsPost, VolumePost, VolumesPost
 from incus_actors.services.images.publish import PublishService
+from incus_actors.services.instances.sources import root_volume
+from incus_actors.services.storage.backup_store import Contents
+from incus_actors.services.storage.migration import Parcel, VolumeMigrator
+from incus_actors.services.storage.streams import StreamRequest
 from incus_actors.state.queries import plans as plan_queries
 from incus_actors.state.queries.volumes import instance_backups
 
@@ -188,3 +193,21 @@ async def test_no_other_instance_runs_with_a_volume_that_goes_back_with_its_own(
     else:
         await refused(attaching, "being restored")
         await end()
+
+
+async def test_a_transfer_that_was_held_goes_on_with_no_other_snapshot_of_the_name(machine, tmp_path):
+    snapshots, volumes = machine.instances.snapshots, machine.volumes
+    for name in "st":
+        await snapshots.create("default", "c1", InstanceSnapshotsPost(name=name))
+    row = root_volume(machine.database, machine.instances.life.record("default", "c1"))
+    stream = volumes.copies._sender.open(StreamRequest(row.id, ("tar",), snapshot="s"))
+    parcel = Parcel(row, Header(), None, disks.snapshot_ids(machine.host, row), "s")
+    contents = Contents(row, volumes.tools.spec(row), ("s",), lambda _optimized: b"", lambda: None)
+    async with volumes.backups.store._items(contents, BackupsPost(), tmp_path / "spool") as items:
+        await snapshots.rename("default", "c1", "s", "u")
+        await snapshots.rename("default", "c1", "t", "s")
+        await refused(anext(items[1].chunks), "renamed")
+    with pytest.raises(ApiError, match="renamed"):
+        [chunk async for chunk in stream]
+    for wanted in (Header(), Header(ours=("tar",))):
+        await refused(VolumeMigrator(machine.host, None, None)._files(parcel, wanted, None), "renamed")

@@ -176,7 +176,19 @@ async def check_change(host: Host, before: InstanceRecord, after: InstanceRecord
     )
     if before.node_id == after.node_id:
         await check_leased(host, before, after)
+        _check_plugged(host, after, {name: nic for name, nic in changed.items() if _on(nic) != _on(old.get(name, {}))})
     return guards
+
+
+def _on(nic: Mapping[str, str]) -> tuple[str | None, ...]:
+    return nic.get("network"), nic.get("parent"), nic.get("nictype")
+
+
+def _check_plugged(host: Host, record: InstanceRecord, new: Mapping[str, Mapping[str, str]]) -> None:
+    """Raise BadRequestError if an instance that runs comes to a bridge where its name is taken: it could start without a nic."""
+    namesakes = _namesakes(host, record) if new else []
+    if namesakes and host.status(host.record(record.id)) is not RunStatus.STOPPED:
+        nic_conflicts.check_names(record.name, new, namesakes, host.networks(record.project))
 
 
 async def commit_change(

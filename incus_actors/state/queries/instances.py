@@ -192,8 +192,8 @@ def with_nics(db: Reader, node_id: int) -> Iterator[list[InstanceRecord]]:
 
 
 def called(db: Reader, name: str, node_id: int) -> list[InstanceRecord]:
-    """Return the instances of a member that have this name, one for each project, as `all_of` does."""
-    return _load(db, "i.name = ? AND i.node_id = ?", (name, node_id), NOT_ITS_OWN_BUSINESS)
+    """Return the instances of a member that have this name in DNS, which knows no capitals, as `all_of` does."""
+    return _load(db, "i.name = ? COLLATE NOCASE AND i.node_id = ?", (name, node_id), NOT_ITS_OWN_BUSINESS)
 
 
 def volatile(db: Reader, instance_id: int) -> Config:

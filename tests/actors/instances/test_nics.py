@@ -96,6 +96,14 @@ async def test_one_name_runs_once_on_a_bridge(nics_machine):
     assert machine.driver.running == {"other_c1": RunStatus.RUNNING}
 
 
+async def test_neither_capitals_nor_a_late_nic_take_a_name_in_dns(nics_machine):
+    machine, devices = nics_machine, {"eth0": {"type": "nic", "network": "b1"}}
+    await machine.create("web", start=True, devices=devices)
+    await machine.create("WEB", start=True)
+    with pytest.raises(ApiError, match='DNS name "WEB" already used'):
+        await machine.instances.life.patch("default", "WEB", InstancePatch(devices=devices))
+
+
 async def test_a_refreshed_copy_does_not_run_beside_the_one_whose_mac_address_it_has(nics_machine):
     machine = nics_machine
     for name in ("c1", "c2"):

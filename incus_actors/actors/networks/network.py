@@ -174,7 +174,10 @@ class NetworkActor(Actor):
         forwards = forward_queries.forwards(self._host.database(), row.id, own)
         named = acl_queries.acls(self._host.database()) if row.config.get(KEY) else []
         acls = {acl.name: acl.rules for acl in named}
-        return network_spec(row, own, instances, forwards, acls, cluster_id, self._odd)
+        return network_spec(row, own, instances, forwards, acls, cluster_id, self._odd, self._runs)
+
+    def _runs(self, record: InstanceRecord) -> bool:
+        return record.id in self._host.starting or self._host.status(record) is not RunStatus.STOPPED
 
     async def _converge(self) -> None:
         """Raises UnavailableError when a result can't be written down; the rest is noted as a problem."""

@@ -7,7 +7,7 @@ Owns no state; called by NetworkActor. Must only read.
 from __future__ import annotations
 
 import re
-from collections.abc import Iterable, Mapping, MutableMapping
+from collections.abc import Callable, Iterable, Mapping, MutableMapping
 
 from incus_actors.domain.networks.acls import Acl, names_of
 from incus_actors.domain.networks.forwards import leads
@@ -33,9 +33,10 @@ def network_spec(
     acls: Mapping[str, Acl],
     cluster_id: str,
     odd: MutableMapping[str, str],
+    runs: Callable[[InstanceRecord], bool] = lambda _record: False,
 ) -> NetworkSpec:
     """Return what one network shall be here. `instances` and `forwards`: those of this member; `acls`: by name; `odd` gets what can't be read of
-    instances, by their name. Raises ValueError for a network that can't be read itself."""
+    instances, by their name; `runs`: whether one runs or begins to. Raises ValueError for a network that can't be read itself."""
     config = row.config_on(member_id)
     led = tuple(lead for one in forwards for lead in leads(one.listen_address, one.config, one.ports))
     return NetworkSpec(
@@ -43,11 +44,24 @@ def network_spec(
         type=row.type,
         config=config,
         hwaddr=bridge_hwaddr(cluster_id, row.name),
-        hosts=_hosts(row.name, config, instances, odd) if row.type == "bridge" else {},
+        hosts=_hosts(row.name, config, _without_twins(row.name, instances, runs), odd) if row.type == "bridge" else {},
         leads=led,
         acls=tuple(acls[name] for name in names_of(config)),
         hairpin=_host_ends(row.name, instances) if led else (),
     )
+
+
+def _without_twins(
+    network: str, instances: Iterable[InstanceRecord], runs: Callable[[InstanceRecord], bool]
+) -> list[InstanceRecord]:
+    """Leave out stopped ones whose MAC address one has that runs: it would be given their name, and that may be a neighbour's."""
+    everybody, having = list(instances), dict[str, list[InstanceRecord]]()
+    for record in everybody:
+        for _, _, hwaddr in nics_on(network, record):
+            having.setdefault(hwaddr, []).append(record)
+    shared = (twins for twins in having.values() if len(twins) > 1 and any(map(runs, twins)))
+    stopped = {one.id for twins in shared for one in twins if not runs(one)}
+    return [record for record in everybody if record.id not in stopped]
 
 
 def _host_ends(network: str, instances: Iterable[InstanceRecord]) -> tuple[str, ...]:

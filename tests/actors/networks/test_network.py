@@ -13,7 +13,7 @@ from service_kit import running_services
 from incus_actors.actors.host import Host
 from incus_actors.actors.networks import dnsmasq
 from incus_actors.actors.networks.messages import NETWORKS_PATH, ApplyNetwork, CollectLeases, Converge, NicsReady
-from incus_actors.actors.networks.specs import _hosts
+from incus_actors.actors.networks.specs import _hosts, _without_twins
 from incus_actors.drivers.base import DriverError, RunStatus
 from incus_actors.drivers.networks.dnsmasq import Lease
 from incus_actors.errors import MemberError
@@ -175,6 +175,14 @@ async def test_long_names_cost_nobody_his_dhcp(kit):
         expanded_devices={name: {**one, "hwaddr": "10:66:6a:00:00:01"} for name, one in long.expanded_devices.items()},
     )
     assert list(_hosts("br0", {"ipv4.address": "10.1.0.1/24"}, [long], {})) == [f"1.{'d' * 64}"]
+
+
+async def test_who_runs_gets_no_name_of_a_stopped_one_with_his_mac_address(kit):
+    await add(kit)
+    await instance(kit)
+    twins = [record(kit), replace(record(kit), id=2, name="neighbour")]
+    assert _without_twins("br0", twins, lambda one: one.id == 1) == twins[:1]
+    assert _without_twins("br0", twins, lambda _: False) == twins
 
 
 async def test_dhcp_knows_nothing_of_a_tenants_instance_before_its_first_start(kit, monkeypatch):

@@ -102,7 +102,7 @@ def _entries(directory: Path) -> list[Path]:
         return []
 
 
-def read_int(path: Path | None, default: int = -1) -> int:
+def read_int(path: Path | str | None, default: int = -1) -> int:
     """Return the number in a control file; `default` if it is missing, `0` for "max"."""
     if path is None:
         return default
@@ -134,25 +134,25 @@ _V1_NO_LIMIT_BYTES = 1 << 60
 
 
 def counters(layout: CgroupLayout, path: str) -> Counters:
-    """Read all counters of a group; a handful of small files."""
+    """Read all counters of a group; a handful of small files. By strings: to join a Path takes longer than to read one."""
     pids = layout.directory("pids", path)
-    processes = read_int(pids / "pids.current") if pids else -1
+    processes = read_int(f"{pids}/pids.current") if pids else -1
     if "memory" in layout.v1:
-        memory = layout.v1["memory"] / path
-        limit = read_int(memory / "memory.limit_in_bytes", 0)
-        usage = read_int(memory / "memory.usage_in_bytes")
-        peak = read_int(memory / "memory.max_usage_in_bytes")
-        with_swap = read_int(memory / "memory.memsw.usage_in_bytes")
-        swap_peak = read_int(memory / "memory.memsw.max_usage_in_bytes")
+        memory = f"{layout.v1['memory']}/{path}"
+        limit = read_int(f"{memory}/memory.limit_in_bytes", 0)
+        usage = read_int(f"{memory}/memory.usage_in_bytes")
+        peak = read_int(f"{memory}/memory.max_usage_in_bytes")
+        with_swap = read_int(f"{memory}/memory.memsw.usage_in_bytes")
+        swap_peak = read_int(f"{memory}/memory.memsw.max_usage_in_bytes")
         swap = max(0, with_swap - usage) if with_swap >= 0 else -1
         swap_peak = max(0, swap_peak - peak) if swap_peak >= 0 else -1
         limit = 0 if limit >= _V1_NO_LIMIT_BYTES else limit
     elif memory_dir := layout.directory("memory", path):
-        limit = read_int(memory_dir / "memory.max", 0)
-        usage = read_int(memory_dir / "memory.current")
-        peak = read_int(memory_dir / "memory.peak")
-        swap = read_int(memory_dir / "memory.swap.current")
-        swap_peak = read_int(memory_dir / "memory.swap.peak")
+        limit = read_int(f"{memory_dir}/memory.max", 0)
+        usage = read_int(f"{memory_dir}/memory.current")
+        peak = read_int(f"{memory_dir}/memory.peak")
+        swap = read_int(f"{memory_dir}/memory.swap.current")
+        swap_peak = read_int(f"{memory_dir}/memory.swap.peak")
     else:
         limit, usage, peak, swap, swap_peak = 0, -1, -1, -1, -1
     return Counters(processes, usage, peak, limit, swap, swap_peak, _cpu_ns(layout, path))
@@ -165,7 +165,7 @@ def memory_limit_file(layout: CgroupLayout) -> str:
 
 def _cpu_ns(layout: CgroupLayout, path: str) -> int:
     if "cpuacct" in layout.v1:
-        return read_int(layout.v1["cpuacct"] / path / "cpuacct.usage")
+        return read_int(f"{layout.v1['cpuacct']}/{path}/cpuacct.usage")
     if layout.v2 is not None:
         with contextlib.suppress(OSError, ValueError):
             for line in (layout.v2 / path / "cpu.stat").read_text().splitlines():

@@ -27,7 +27,7 @@ from incus_actors.drivers.lxc.config import (
 )
 from incus_actors.drivers.networks import nft
 from incus_actors.drivers.networks.network_helper import NetworkHelper
-from incus_actors.drivers.networks.strangers import NA_STATION, NA_TARGET, no_neighbour, not_the_bridge
+from incus_actors.drivers.networks.strangers import NA_STATION, no_neighbour, not_the_bridge
 from incus_actors.model.config_values import is_true
 from incus_actors.model.network_values import items, parse_address, parse_hwaddr, parse_network
 
@@ -181,8 +181,13 @@ class _OfContainer:
         self._pid = pid
 
     async def give(self, name: str, nic: Nic) -> None:
-        await self._helper.call("nic_add", _request(nic, self._pid))
+        if nic["nictype"] not in PAIRED:
+            await self._helper.call("nic_add", _request(nic, self._pid))
+            return
+        await self._helper.call("nic_pair", _request(nic, 0))
         try:
+            await load_filters(nic)
+            await self._helper.call("nic_add", _request(nic, self._pid))
             await routed.connect(self._helper, nic, _mark(nic), self._pid)
         except DriverError:
             await self.take(name, nic)
@@ -190,6 +195,12 @@ class _OfContainer:
 
     async def take(self, name: str, nic: Nic) -> None:
         await self._helper.call("nic_remove", _request(nic, self._pid))
+
+
+async def load_filters(nic: Nic) -> None:
+    """Have the filters of a nic in force before a running instance gets it. Raises DriverError."""
+    if _filters(nic):
+        await nft.load(nic_rules(nic))
 
 
 async def make_tap(helper: NetworkHelper, nic: Nic) -> None:
@@ -213,8 +224,8 @@ async def plug(helper: NetworkHelper, spec: InstanceSpec, pid: int, hands: Hands
     hands = hands or _OfContainer(helper, pid)
     wanted, there = nics_of(spec), noted(spec)
     for name in [name for name, nic in there.items() if _made(wanted.get(name, {})) != _made(nic)]:
+        await hands.take(name, there[name])  # first: until then it needs its filters
         await _untune(helper, there[name])
-        await hands.take(name, there[name])
         del there[name]
         note(spec, there)
     for name, nic in wanted.items():
@@ -224,7 +235,7 @@ async def plug(helper: NetworkHelper, spec: InstanceSpec, pid: int, hands: Hands
         try:
             if name not in there:
                 was = await _as_it_was(helper, nic)
-                await hands.give(name, nic)
+                await _give(hands, name, nic)
                 before = there[name] = {**_made(nic), **was, _OWNER: nic[_OWNER], _PLUGGED: "1"}
                 note(spec, there)
             nic = {**_asked(nic), **{key: before[key] for key in (_PLUGGED, _OWNER, *_WAS) if key in before}}
@@ -233,6 +244,14 @@ async def plug(helper: NetworkHelper, spec: InstanceSpec, pid: int, hands: Hands
             raise DriverError(f'Failed to start device "{name}": {error}') from error
         there[name] = nic
         note(spec, there)
+
+
+async def _give(hands: Hands, name: str, nic: Nic) -> None:
+    try:
+        await hands.give(name, nic)
+    except DriverError:
+        await _remove_tables(nic)
+        raise
 
 
 async def release(helper: NetworkHelper, spec: InstanceSpec, pid: int) -> None:
@@ -249,11 +268,11 @@ async def ended(helper: NetworkHelper, spec: InstanceSpec) -> None:
     """The container is gone: remove what its nics leave on the host."""
     for name, nic in noted(spec).items():
         try:
-            await _untune(helper, nic)
             if nic.get("nictype") in PAIRED:
                 await helper.call("nic_remove", _request(nic, 0))
             elif "was.mtu" in nic:
                 await helper.call("link_restore", _request(nic, 0))
+            await _untune(helper, nic)
         except DriverError as error:  # the next start, or the next look, tries again
             log.warning("%s: what nic %s leaves can't be removed: %s", spec.name, name, error)
             return
@@ -324,6 +343,10 @@ async def _untune(helper: NetworkHelper, nic: Nic) -> None:
     if nic.get("nictype") == "bridged" and (nic.get("ipv4.routes") or nic.get("ipv6.routes")):
         await helper.call("nic_unroute", _routes({**nic, "ipv4.routes": "", "ipv6.routes": ""}, nic))
     await routed.disconnect(helper, nic, _mark(nic))
+    await _remove_tables(nic)
+
+
+async def _remove_tables(nic: Nic) -> None:
     if not _may_have_tables(nic):
         return
     there = await nft.tables()
@@ -349,18 +372,17 @@ def nic_rules(nic: Nic) -> str:
     table, host_name = table_of(nic), nic["host_name"]
     lines = [line for f in ("netdev", "bridge") for line in (f"table {f} {table} {{}}", f"delete table {f} {table}")]
     device = f'device "{host_name}" priority 0;'
-    chains = []
-    _, egress = rates_bytes(nic)
+    filters, (_, egress) = _filters(nic), rates_bytes(nic)
+    # A bridge learns who has sent these, and never shows them to its rules
+    first = ["ether daddr 01:80:c2:00:00:00-01:80:c2:00:00:0f drop"] if filters else []
     if egress:
-        burst = max(egress // 10, 65536)
-        rule = f"limit rate over {egress} bytes/second burst {burst} bytes drop"
-        chains += _chain("nic", f"type filter hook ingress {device}", [rule])
+        first.append(f"limit rate over {egress} bytes/second burst {max(egress // 10, 65536)} bytes drop")
+    chains = _chain("nic", f"type filter hook ingress {device}", first) if first else []
     if nic.get("limits.priority"):
         chains += _chain(
             "egress", f"type filter hook egress {device}", [f"meta priority set 0:{int(nic['limits.priority'])}"]
         )
     lines += _table("netdev", table, chains)
-    filters = _filters(nic)
     if filters:
         rules = [f'iifname "{host_name}" {rule}' for rule in filters]
         lines += _table("bridge", table, _chain("nic", "type filter hook prerouting priority -300;", rules))
@@ -409,7 +431,7 @@ def _only(nic: Nic, version: int) -> list[str]:
     found = parse_address(address)
     own = ", ".join([str(found), *(str(parse_network(route)) for route in items(nic.get(f"ipv{version}.routes")))])
     if version == 6:
-        target = f"@th,64,10 != 0x3fa {NA_TARGET} != {hex(int(found))}"  # 0x3fa: fe80::/10
+        target = f"@th,64,10 != 0x3fa {nft.NA_TARGET} != {hex(int(found))}"  # 0x3fa: fe80::/10
         return [
             f"icmpv6 type nd-neighbor-advert {target} drop",
             f"ether type ip6 ip6 saddr != {{ {own}, ::, fe80::/10 }} drop",

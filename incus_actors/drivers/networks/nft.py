@@ -19,7 +19,7 @@ from incus_actors.domain.networks.forwards import Lead
 from incus_actors.drivers.base import DriverError
 from incus_actors.drivers.commands import CommandError, run
 from incus_actors.model.config_values import is_true
-from incus_actors.model.network_values import Network, address_of, parse_address, subnet_of
+from incus_actors.model.network_values import Address, Network, address_of, parse_address, subnet_of
 
 with lazy.imports():
     from incus_actors.drivers.networks.acls import filter_rules
@@ -31,6 +31,9 @@ STRANGER: Final = "0x696e6361"
 _TENANT: Final = 0x6A << 24
 _LISTS: Final = 64  #: the kernel looks through a whole list for each new connection
 _CONNECTIONS_MAX: Final = Path("/proc/sys/net/netfilter/nf_conntrack_max")
+
+#: Where a neighbour advertisement says whose address it is about, whatever headers are before it.
+NA_TARGET: Final = "@th,64,128"
 
 _SECONDS: Final = {"s": 1, "m": 60, "h": 3600, "d": 86400, "w": 604800}
 
@@ -70,6 +73,24 @@ def ruleset(
     return "\n".join(lines) + "\n"
 
 
+def not_from(address: Address) -> list[str]:
+    """Return the rules by which nobody says to have an address."""
+    if address.version == 4:
+        return [f"ether type arp arp saddr ip {address} drop", f"ether type ip ip saddr {address} drop"]
+    return [
+        f"icmpv6 type nd-neighbor-advert {NA_TARGET} == {hex(int(address))} drop",
+        f"ether type ip6 ip6 saddr {address} drop",
+    ]
+
+
+def _its_own(config: Mapping[str, str]) -> list[str]:
+    """Return the chain by which no tenant has the addresses that a bridge has now: his nic's rules know those that it had when he started."""
+    addresses = filter(None, (address_of(config.get(f"ipv{version}.address")) for version in (4, 6)))
+    marks = (f"meta mark {STRANGER}", f"meta mark & 0xff000000 == {hex(_TENANT)}")
+    rules = [f"{mark} {rule}" for one in addresses for rule in not_from(one) for mark in marks]
+    return chain("own", "filter", "prerouting", -298, rules)
+
+
 def owners(table: str, config: Mapping[str, str], leases: Iterable[tuple[str, str]]) -> str:
     """Return what makes the table by which a bridge knows whose MAC address has an IPv4 address from DHCP. Who can't be trusted
     (STRANGER) says that, whatever it says.
@@ -77,6 +98,7 @@ def owners(table: str, config: Mapping[str, str], leases: Iterable[tuple[str, st
     It learns from the answers of dnsmasq as they leave: no time is lost, and it needs no daemon. `leases`: what was given out before.
     """
     lines = [f"table bridge {table} {{}}", f"delete table bridge {table}"]
+    lines += [f"table bridge {table} {{", *_its_own(config), "}"]
     address = address_of(config.get("ipv4.address"))
     if address is None:
         return "\n".join(lines) + "\n"

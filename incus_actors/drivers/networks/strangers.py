@@ -11,29 +11,28 @@ from typing import Final
 from incus_actors.drivers.networks import nft
 from incus_actors.model.network_values import items, parse_address
 
-#: Where a neighbour advertisement says whose address is whose MAC address, whatever headers are before it.
-NA_TARGET: Final = "@th,64,128"
+#: Where a neighbour advertisement says which MAC address has its target, whatever headers are before it.
 NA_STATION: Final = "@th,208,48"
 #: For whom a request of DHCP wants an address.
 _DHCP_STATION: Final = "@th,288,48"
 _DHCP_KIND: Final = "@th,72,16"  #: ... and the type and length of that address, which tell clients apart, too
+_DISCOVERY: Final = "nd-router-solicit, nd-neighbor-solicit, nd-neighbor-advert"
 
 
 def not_the_bridge(addresses: str) -> list[str]:
     """Nobody on the bridge gets an address or a way out from this nic, nor takes it for the bridge itself."""
     rules = [
         "udp sport { 67, 547 } drop",
+        "udp dport { 68, 546 } drop",  # clients take an answer from any port
+        # ... and busybox one that says to be a later fragment, in which the kernel sees no port: 6 is the length of a MAC address
+        "ip protocol udp ip frag-off & 0x1fff != 0 @nh,176,16 68 @nh,240,8 6 drop",
         "icmp type redirect drop",
-        "icmpv6 type { nd-router-advert, nd-redirect } drop",
+        # The bridge sends multicast only to those who answer whoever asks, and he can ask so that nobody does
+        "icmpv6 type { nd-router-advert, nd-redirect, mld-listener-query } drop",
+        "igmp type membership-query drop",
     ]
     for address in map(parse_address, items(addresses) if addresses != "none" else ()):
-        if address.version == 4:
-            rules += [f"ether type arp arp saddr ip {address} drop", f"ether type ip ip saddr {address} drop"]
-        else:
-            rules += [
-                f"icmpv6 type nd-neighbor-advert {NA_TARGET} == {hex(int(address))} drop",
-                f"ether type ip6 ip6 saddr {address} drop",
-            ]
+        rules += nft.not_from(address)
     return rules
 
 
@@ -47,6 +46,8 @@ def no_neighbour(hwaddr: str, addresses: str) -> list[str]:
         f"udp dport 67 {_DHCP_KIND} != 0x0106 drop",
         "udp dport 67 ip frag-off & 0x3fff != 0 drop",  # no rule sees what is in a later fragment
         f"icmpv6 type nd-neighbor-advert @th,152,16 0xfffe @th,128,64 != {own} drop",
+        # In whatever subnet: the bridge may get another one while this nic lives
+        f"icmpv6 type {{ {_DISCOVERY} }} @nh,152,16 0xfffe @nh,128,64 != {own} drop",
         # Who probes for an address makes its owner give it up, if he is probing, too
         f"ip6 saddr :: icmpv6 type nd-neighbor-solicit @th,152,16 0xfffe @th,128,64 != {own} drop",
         f"ether type arp meta mark set {nft.STRANGER}",

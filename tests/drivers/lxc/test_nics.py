@@ -2,9 +2,11 @@
 
 from __future__ import annotations
 
+import ctypes
 import json
 import socket
 import subprocess
+from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
 import pytest
@@ -17,6 +19,7 @@ from incus_actors.drivers.lxc import nics as lxc_nics
 from incus_actors.drivers.lxc.config import host_interface
 from incus_actors.drivers.lxc.driver import LxcDriver
 from incus_actors.drivers.networks import nft
+from incus_actors.drivers.networks.network_helper import NetworkHelper
 
 pytestmark = [pytest.mark.real, needs_network]
 
@@ -298,6 +301,61 @@ async def test_neighbours_of_a_tenant_get_no_addresses_from_it(lxc_machine: Mach
     lies = "ip link set eth0 down; ip link set eth0 address 10:66:6a:00:00:02 up; ping -c1 -W1 10.99.0.1"
     assert (await lxc_machine.run(spec, "sh", "-c", lies))[0] != 0
     await lxc_machine.driver.update_devices(running)
+    assert "nic" not in tables()
+
+
+def frames_from(pid: int) -> socket.socket:
+    """Return what root of a container has to send whatever he likes."""
+    with ThreadPoolExecutor(1) as thread, Path(f"/proc/{pid}/ns/net").open("rb") as there:
+        assert thread.submit(ctypes.CDLL(None).setns, there.fileno(), 0).result() == 0
+        wire = thread.submit(socket.socket, socket.AF_PACKET, socket.SOCK_RAW).result()
+    wire.bind(("eth0", 0))
+    return wire
+
+
+async def test_frames_that_a_bridge_shows_to_no_rule(lxc_machine: Machine, running: InstanceSpec) -> None:
+    """Sent to 01:80:c2:00:00:0x they gave the host its routes, passed its lists, and took a neighbour's MAC address."""
+    own, neighbour, group = (bytes.fromhex(one) for one in ("10666a000001", "10666a000077", "0180c2000003"))
+    bridge = bytes.fromhex(json.loads(ip("-j", "link", "show", "br0"))[0]["address"].replace(":", ""))
+    packet = bytes.fromhex("0800 4500001d 00000000 40116605 0a630005 0a630001 0009 0009 0009 0000")
+    settings = Path("/proc/sys/net/ipv6/conf", host_interface(running, "eth0"))
+    assert [(settings / name).read_text() for name in ("accept_ra", "disable_ipv6")] == ["0\n", "1\n"]
+    pid = (await lxc_machine.driver.state(running)).init_pid
+    with frames_from(pid) as wire, socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as host:
+        host.bind(("10.99.0.1", 9))
+        host.settimeout(30)
+        wire.send(group + own + packet + b"1")
+        wire.send(bridge + own + packet + b"2")
+        assert host.recv(1) == b"2"
+        await lxc_machine.driver.update_devices(replace(running, devices={"eth0": {**BRIDGED, "shared": "10.99.0.1"}}))
+        wire.send(group[:5] + b"\x0e" + neighbour + packet + b"3")
+        wire.send(bridge + own + packet + b"4")
+        assert host.recv(1) == b"4"
+    assert (
+        neighbour.hex(":") not in subprocess.run(["bridge", "fdb"], check=True, capture_output=True, text=True).stdout
+    )
+
+
+async def test_a_nic_has_its_filters_for_as_long_as_it_is_inside(
+    lxc_machine: Machine, running: InstanceSpec, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """A tenant plugs it in and out as often as he likes."""
+    call, filtered = NetworkHelper.call, []
+
+    async def watched(self: NetworkHelper, name: str, request: dict) -> object:
+        if name in ("nic_add", "nic_remove"):
+            filtered.append("mld-listener-query" in tables())
+        return await call(self, name, request)
+
+    monkeypatch.setattr(NetworkHelper, "call", watched)
+    more = replace(running, devices={**running.devices, "eth1": {**BRIDGED, "shared": "10.99.0.1"}})
+    for spec in (more, running):
+        await lxc_machine.driver.update_devices(spec)
+    assert filtered == [True, True]
+    with pytest.raises(DriverError):
+        await lxc_machine.driver.update_devices(
+            replace(more, devices={**more.devices, "eth1": {**more.devices["eth1"], "name": "lo"}})
+        )
     assert "nic" not in tables()
 
 

@@ -175,6 +175,47 @@ async def test_no_nic_is_several_clients_of_dhcp(driver, process):
         assert done.stdout.split() == ["4"], done.stderr
 
 
+#: Sends an answer of DHCP from another port than a server's, the same as a later fragment, and then something harmless.
+ANSWERS = """import socket, struct
+wire = socket.socket(socket.AF_PACKET, socket.SOCK_DGRAM)
+for number, (offset, port) in enumerate([(0, 68), (1, 68), (0, 9)], 1):
+    head = struct.pack(">BBHHHBBH4s4s", 0x45, 0, 32, number, offset, 64, 17, 0, bytes([10, 99, 1, 99]), b"\\xff" * 4)
+    head = head[:10] + struct.pack(">H", 0xFFFF - sum(struct.unpack(">10H", head)) % 0xFFFF) + head[12:]
+    wire.sendto(head + struct.pack(">4H4B", 1067, port, 12, 0, 2, 1, 6, 0), ("eth0", 0x800, 0, 0, b"\\xff" * 6))
+"""
+
+
+async def test_no_answer_of_dhcp_leaves_a_tenants_nic(driver):
+    """From port 1067 he was the router and the name server of his neighbours."""
+    await driver.ensure(spec())
+    with station("br0", "10:66:6a:00:00:99") as stranger, socket.socket(socket.AF_PACKET, socket.SOCK_DGRAM) as heard:
+        heard.bind(("br0", 0x800))
+        heard.settimeout(30)
+        await nft.load(nic_rules({"host_name": f"v{stranger}", "nictype": "bridged", "shared": "10.99.1.1"}))
+        assert inside(stranger, sys.executable, "-c", ANSWERS).returncode == 0
+        first = next(one for one in iter(lambda: heard.recv(2000), b"") if one[12:16] == bytes([10, 99, 1, 99]))
+        assert first[5] == 3
+
+
+async def test_a_tenant_does_not_have_the_addresses_that_the_bridge_got_after_his_start(driver):
+    """His nic's rules knew only those of before, for as long as he liked."""
+    await driver.ensure(spec())
+    own, other = "fd42:99::1266:6aff:fe00:99", "fd42:99::1266:6aff:fe00:5"
+    with station("br0", "10:66:6a:00:00:99") as stranger, socket.socket(socket.AF_PACKET, socket.SOCK_DGRAM) as heard:
+        nic = {"host_name": f"v{stranger}", "nictype": "bridged", "hwaddr": "10:66:6a:00:00:99", "project": "p"}
+        await nft.load(nic_rules({**nic, "shared": "10.98.0.1"}))
+        heard.bind(("br0", 0x86DD))
+        heard.settimeout(30)
+        claimed = ("fd42:99::1", other, own)
+        for last, address in enumerate(claimed, 1):  # who asks for a neighbour says who he is himself
+            ip("-n", stranger, "addr", "replace", f"{address}/64", "dev", "eth0", "nodad")
+            asks = f"import socket; socket.socket(socket.AF_INET6, socket.SOCK_DGRAM).sendto(b'', ('fd42:99::f:{last}', 9))"
+            assert inside(stranger, sys.executable, "-c", asks).returncode == 0
+            ip("-n", stranger, "addr", "del", f"{address}/64", "dev", "eth0")
+        asked = (one for one in iter(lambda: heard.recv(2000), b"") if one[40] == 135 and one[61] == 15)
+        assert socket.inet_ntop(socket.AF_INET6, next(asked)[8:24]) == own
+
+
 async def test_the_address_of_a_nic_that_is_gone_is_free(driver, process):
     """A tenant gave his nic one MAC address after the other, and each kept its lease for an hour."""
     assert await driver.serve(process, spec(hosts={**HOSTS, "p_c3.eth0": "10:66:6a:00:00:99,c3"}))

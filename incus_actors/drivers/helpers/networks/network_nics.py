@@ -9,6 +9,7 @@ import os
 import struct
 from typing import Any
 
+from network_bridges import write_sysctl  # type: ignore[import-not-found]
 from network_links import PROTO_BOOT, Answer, Links, Refused, Request, inside  # type: ignore[import-not-found]
 
 TC_H_ROOT = 0xFFFFFFFF
@@ -60,7 +61,7 @@ class Nics:
         return int(found["index"])
 
     def nic_add(self, request: Request) -> Answer:
-        """Put an interface into the network namespace of a process: one end of a pair, a macvlan or the parent itself."""
+        """Put an interface into the network namespace of a process: the other end of `nic_pair`, a macvlan or the parent itself."""
         kind, parent, wanted = request["kind"], self._parent(request), _wanted(request)
         if kind == "physical":
             self._move_in(parent, request, wanted)
@@ -75,18 +76,10 @@ class Nics:
             )
             self._in_or_gone(self._ip.link_lookup(ifname=request["host_name"])[0], request, {})
         else:
-            end = {"name": request["host_name"], "mark": request["mark"]}
-            self._links.link_down(end)  # what a killed helper has left
-            try:
-                self._move_in(self._add_pair(request, parent, wanted), request, {})
-            except Exception:
-                # By this end: the kernel moves the other one before it refuses a name such as "all"
-                self._links.link_down(end)
-                raise
+            self._move_in(self._links.need(request["peer"])["index"], request, {})
         return {}
 
-    def _add_pair(self, request: Request, parent: int, wanted: dict[str, Any]) -> int:
-        """Return the index of the end that is not for the host."""
+    def _add_pair(self, request: Request, parent: int, wanted: dict[str, Any]) -> None:
         end, peer, temporary = request["host_name"], request["peer"], request["temporary"]
         if self._links.find(end) is not None:
             raise Refused(f'Failed to create the veth interfaces "{end}" and "{peer}": File exists')
@@ -94,10 +87,8 @@ class Nics:
             self._ip.link("del", index=index)
         self._ip.link("add", ifname=temporary, kind="veth", peer={"ifname": peer, **wanted})
         self._finish_end(self._ip.link_lookup(ifname=temporary)[0], request, parent)
-        found = int(self._ip.link_lookup(ifname=peer)[0])
         if request["queue"]:
-            self._ip.link("set", index=found, txqlen=request["queue"])
-        return found
+            self._ip.link("set", index=self._ip.link_lookup(ifname=peer)[0], txqlen=request["queue"])
 
     def _finish_end(self, index: int, request: Request, parent: int) -> None:
         """Give an end that we made its mark, its name and its place; nothing of it stays if that fails."""
@@ -108,7 +99,9 @@ class Nics:
                 self._ip.link("set", index=index, mtu=request["mtu"])
             if request["queue"]:
                 self._ip.link("set", index=index, txqlen=request["queue"])
+            write_sysctl("ipv6", f"conf/{request['host_name']}/accept_ra", "0")
             if parent:
+                _deafen(request["host_name"])
                 self._ip.link("set", index=index, master=parent)
             self._ip.link("set", index=index, state="up")
         except Exception:
@@ -198,6 +191,12 @@ class Nics:
         for route in request["gone"]:
             if route in present:
                 self._links.route("del", index, route, "boot")
+
+
+def _deafen(port: str) -> None:
+    """Let the host take no packet from a port of a bridge itself: what is sent to 01:80:c2:00:00:0x arrives there, past all rules of the bridge."""
+    write_sysctl("ipv6", f"conf/{port}/disable_ipv6", "1")
+    write_sysctl("ipv4", f"conf/{port}/rp_filter", "1")  # no route leads back by it
 
 
 def _restore(ip: Any, index: int, request: Request) -> None:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import os
 import re
 from pathlib import Path
 
@@ -179,3 +180,8 @@ async def test_firewall_that_can_not_be_loaded_takes_the_bridge_back(driver):
 
 
 # -- DHCP and DNS -----------------------------------------------------------------------------------------------------
+
+
+async def test_the_helper_outlives_a_nic_that_its_container_has_put_away(driver):
+    with pytest.raises(DriverError, match="renamed or removed in the instance"):
+        await driver.helper.call("nic_address", {"pid": os.getpid(), "name": "gone", "families": []})

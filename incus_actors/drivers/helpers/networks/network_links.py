@@ -129,3 +129,10 @@ def inside(pid: int) -> Iterator[Any]:
 
     with NetNS(f"/proc/{pid}/ns/net", flags=0) as there:
         yield there
+
+
+def index_inside(there: Any, name: str) -> int:
+    """Return the index of an interface that an instance was just given. Raises Refused: its root may have been quicker."""
+    for index in there.link_lookup(ifname=name):
+        return int(index)
+    raise Refused(f'Interface "{name}" was renamed or removed in the instance while it was plugged in')

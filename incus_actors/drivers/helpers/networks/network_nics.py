@@ -10,7 +10,7 @@ import struct
 from typing import Any
 
 from network_bridges import write_sysctl  # type: ignore[import-not-found]
-from network_links import PROTO_BOOT, Answer, Links, Refused, Request, inside  # type: ignore[import-not-found]
+from network_links import PROTO_BOOT, Answer, Links, Refused, Request, index_inside, inside  # type: ignore[import-not-found]
 
 TC_H_ROOT = 0xFFFFFFFF
 TBF_HANDLE = 0x10000
@@ -122,8 +122,7 @@ class Nics:
                 raise Refused(f'"{request["name"]}": File exists')
         self._ip.link("set", index=index, net_ns_pid=request["pid"], ifname=request["name"])
         with inside(request["pid"]) as there:
-            found = there.link_lookup(ifname=request["name"])[0]
-            there.link("set", index=found, state="up", **wanted)
+            there.link("set", index=index_inside(there, request["name"]), state="up", **wanted)
 
     def nic_remove(self, request: Request) -> Answer:
         """Take an interface out again; nothing happens if it is not there. The parent itself gets its own name back."""

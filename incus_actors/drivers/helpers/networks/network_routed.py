@@ -9,7 +9,7 @@ import os
 import socket
 from typing import Any
 
-from network_links import Answer, Links, Refused, Request, inside  # type: ignore[import-not-found]
+from network_links import Answer, Links, Refused, Request, index_inside, inside  # type: ignore[import-not-found]
 
 _PROXY, _NO_DETECTION = 0x08, 0x02  # flags of a neighbour, and of an address that nobody needs to be asked about
 _NEEDED = {4: ("forwarding",), 6: ("forwarding", "proxy_ndp")}
@@ -106,7 +106,7 @@ class Routed:
     def nic_address(self, request: Request) -> Answer:
         """Give an interface inside its addresses and its way out."""
         with inside(request["pid"]) as there:
-            index = there.link_lookup(ifname=request["name"])[0]
+            index = index_inside(there, request["name"])
             for family in request["families"]:
                 for address in family["addresses"]:
                     there.addr("add", index=index, address=address, prefixlen=128 if ":" in address else 32)

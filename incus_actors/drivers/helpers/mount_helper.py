@@ -119,8 +119,8 @@ def user_namespace(pid: str) -> int:
 def locked(trees: list[tuple[int, bool]], user: int) -> list[int]:
     """Return these mounts as root of the container can't change them, and be in its user namespace.
 
-    What is read-only would be writable again after a remount. The kernel locks the flags of mounts that a mount namespace gets
-    from one of more rights: so they go through one that nobody else sees.
+    What is read-only, by its device or on the host, would be writable after a remount. The kernel locks the flags of mounts that a
+    mount namespace gets from one of more rights: so they go through one that nobody else sees.
     """
     here = os.path.dirname(os.path.abspath(__file__))
     checked(libc.unshare(_CLONE_NEWNS), "leave the host's mounts")
@@ -143,7 +143,7 @@ def attach(request: dict[str, str]) -> str:
     """Give a running container one disk."""
     user = user_namespace(request["pid"])
     tree, is_directory = cloned(request, user)
-    (tree,) = enter(request, user, [(tree, is_directory)], lock=bool(request["readonly"]))
+    (tree,) = enter(request, user, [(tree, is_directory)])
     return mount_at_target(tree, request, is_directory)
 
 
@@ -156,8 +156,7 @@ def begin(path: str, pid: str) -> None:
     with open(f"{path}.made", "wb") as file:
         inside: list[int] = []
         if trees:
-            lock = any(request["readonly"] for request in requests)
-            inside = enter({**requests[0], "pid": pid}, user, [found[:2] for found in trees], lock=lock)
+            inside = enter({**requests[0], "pid": pid}, user, [found[:2] for found in trees])
         made = {
             request["target"]: mount_at_target(tree, request, is_directory)
             for tree, (_, is_directory, request) in zip(inside, trees, strict=True)
@@ -165,11 +164,11 @@ def begin(path: str, pid: str) -> None:
         send_fields(file.fileno(), list(made.items()))
 
 
-def enter(request: dict[str, str], user: int, trees: list[tuple[int, bool]], *, lock: bool) -> list[int]:
-    """Become root of the container, at its root directory; return the mounts, which it can't change if they are to be locked and
-    it is no root of the host. Raises Refused."""
+def enter(request: dict[str, str], user: int, trees: list[tuple[int, bool]]) -> list[int]:
+    """Become root of the container, at its root directory; return the mounts, which it can't change if it is no root
+    of the host. Raises Refused."""
     mounts = os.open(f"/proc/{request['pid']}/ns/mnt", os.O_RDONLY | os.O_CLOEXEC)
-    if not (lock and request.get("unprivileged")):
+    if not request.get("unprivileged"):
         enter_mounts(mounts)
         become_root(request, user)
         return [tree for tree, _ in trees]

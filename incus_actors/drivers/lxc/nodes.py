@@ -90,6 +90,8 @@ def as_disks(spec: InstanceSpec, base: tuple[int, int]) -> dict[str, dict[str, s
             os.chown(node, base[0] + int(device.get("uid") or 0), base[1] + int(device.get("gid") or 0))
         except OSError as error:
             raise DriverError(f'Failed to start device "{name}": {error.strerror} ({node})') from error
+        except OverflowError as error:
+            raise DriverError(f'Failed to start device "{name}": A number in it is too large') from error
         disks[name] = {"source": str(node), "path": paths_of(device)[1], "node": "true"}
     return disks
 

@@ -149,7 +149,7 @@ class NetworkDriver:
     async def _watch_tenants(self, spec: NetworkSpec) -> None:
         leases = [(lease.address, lease.hwaddr) for lease in self.leases(spec.name) if lease.hwaddr]
         table = nft.table_name(self.digest, spec.name)
-        counted = nft.connections(table, spec.name, nft.connections_share())
+        counted = nft.connections(table, spec.name, spec.config, nft.connections_share())
         try:
             await nft.load(nft.owners(table, spec.config, leases) + nft.stations(table) + counted)
         except DriverError as error:  # an old nft; who has no tenants misses nothing

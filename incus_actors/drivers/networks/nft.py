@@ -29,6 +29,7 @@ PREFIX: Final = "incus_actors"
 STRANGER: Final = "0x696e6361"
 #: The marks of what else comes from there, until it is counted: this first byte, 18 bits for the project, 6 for one of its lists.
 _TENANT: Final = 0x6A << 24
+_OF_TENANT: Final = f"meta mark & 0xff000000 == {hex(_TENANT)}"
 _LISTS: Final = 64  #: the kernel looks through a whole list for each new connection
 _CONNECTIONS_MAX: Final = Path("/proc/sys/net/netfilter/nf_conntrack_max")
 
@@ -85,10 +86,13 @@ def not_from(address: Address) -> list[str]:
 
 def _its_own(config: Mapping[str, str]) -> list[str]:
     """Return the chain by which no tenant has the addresses that a bridge has now: his nic's rules know those that it had when he started."""
-    addresses = filter(None, (address_of(config.get(f"ipv{version}.address")) for version in (4, 6)))
-    marks = (f"meta mark {STRANGER}", f"meta mark & 0xff000000 == {hex(_TENANT)}")
-    rules = [f"{mark} {rule}" for one in addresses for rule in not_from(one) for mark in marks]
+    marks = (f"meta mark {STRANGER}", _OF_TENANT)
+    rules = [f"{mark} {rule}" for one in _addresses(config) for rule in not_from(one) for mark in marks]
     return chain("own", "filter", "prerouting", -298, rules)
+
+
+def _addresses(config: Mapping[str, str]) -> list[Address]:
+    return list(filter(None, (address_of(config.get(f"ipv{version}.address")) for version in (4, 6))))
 
 
 def owners(table: str, config: Mapping[str, str], leases: Iterable[tuple[str, str]]) -> str:
@@ -188,11 +192,14 @@ def connections_table(table: str) -> str:
     return f"{table}/connections"
 
 
-def connections(table: str, network: str, share: int) -> str:
+def connections(table: str, network: str, config: Mapping[str, str], share: int) -> str:
     """Return what makes the table by which a restricted project begins no more than `share` tracked connections on a bridge: when the
-    kernel's table is full, the host itself gets no new one. What was counted stays when it is made again, or when a nic goes."""
+    kernel's table is full, the host itself gets no new one. What was counted stays when it is made again, or when a nic goes. From another
+    bridge it asks this one's DNS nothing."""
     name = connections_table(table)
-    marked = f'iifname "{network}" meta mark & 0xff000000 == {hex(_TENANT)}'
+    marked = f'iifname "{network}" {_OF_TENANT}'
+    foreign = f'iifname != "{network}" {_OF_TENANT} meta l4proto {{ tcp, udp }} th dport 53'
+    names = [f"{foreign} {'ip' if one.version == 4 else 'ip6'} daddr {one} drop" for one in _addresses(config)]
     over = f"add @open {{ meta mark ct count over {max(share // _LISTS, 1)} }}"
     rules = [f"{marked} ct state new ct status & confirmed == 0 {over} drop", f"{marked} meta mark set 0"]
     lines = [
@@ -201,6 +208,7 @@ def connections(table: str, network: str, share: int) -> str:
         "}",
         f"flush table inet {name}",
         f"table inet {name} {{",
+        *chain("names", "filter", "prerouting", -210, names),
         *chain("counted", "filter", "prerouting", -199, rules),  # tracking is at -200; nobody else sees the mark
         "}",
     ]

@@ -294,3 +294,19 @@ async def test_a_directory_of_a_volume_that_another_container_holds_is_not_waite
         await lxc_disks.note_wanted(spec)
     with pytest.raises(DriverError, match="Missing source path"):
         await lxc_disks.note_wanted(spec)
+
+
+async def test_what_the_host_has_read_only_stays_so(
+    lxc_machine: Machine, running: InstanceSpec, tmp_path: Path
+) -> None:
+    """Plugged in without `readonly`, a remount made it writable."""
+    source = tmp_path / "shared"
+    source.mkdir()
+    subprocess.run(["mount", "-t", "tmpfs", "-o", "mode=777", "none", source], check=True)
+    try:
+        subprocess.run(["mount", "-o", "remount,bind,ro", source], check=True)
+        spec = replace(running, devices={"s": disk(source, "/mnt/s")})
+        await lxc_machine.driver.update_devices(spec)
+        assert await stays_readonly(lxc_machine, spec, "/mnt/s")
+    finally:
+        subprocess.run(["umount", "--lazy", source], check=True)

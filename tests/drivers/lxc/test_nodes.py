@@ -4,8 +4,8 @@ from __future__ import annotations
 
 import pytest
 
-from incus_actors.drivers.base import DriverError
-from incus_actors.drivers.lxc.nodes import number_of
+from incus_actors.drivers.base import DriverError, InstanceSpec
+from incus_actors.drivers.lxc.nodes import as_disks, number_of
 
 NULL = {"type": "unix-char", "path": "/dev/null"}
 NOWHERE = {"type": "unix-char", "path": "/dev/nowhere"}
@@ -35,3 +35,11 @@ def test_half_a_number_is_none(half):
 def test_the_node_of_the_host_is_of_the_same_kind():
     with pytest.raises(DriverError, match=r"^Path specified is not a unix-block device$"):
         number_of({**NULL, "type": "unix-block"})
+
+
+@pytest.mark.real
+def test_an_owner_beyond_all_ids_is_refused(tmp_path):
+    devices = {"d": {**NULL, "uid": "4293967296"}}
+    spec = InstanceSpec("c", "default", tmp_path, tmp_path, tmp_path, config={}, devices=devices)
+    with pytest.raises(DriverError, match="too large"):
+        as_disks(spec, (1_000_000, 1_000_000))

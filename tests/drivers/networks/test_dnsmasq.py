@@ -216,6 +216,25 @@ async def test_a_tenant_does_not_have_the_addresses_that_the_bridge_got_after_hi
         assert socket.inet_ntop(socket.AF_INET6, next(asked)[8:24]) == own
 
 
+async def test_a_tenant_on_another_bridge_is_told_no_names(driver):
+    """The host has the addresses of all its bridges, and he asked each for the names of its instances."""
+    await driver.ensure(spec())
+    ip("link", "add", "other", "type", "bridge")
+    ip("addr", "add", "10.98.0.1/24", "dev", "other")
+    ip("link", "set", "other", "up")
+    with station("other") as stranger, socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as server:
+        server.bind(("", 53))
+        server.settimeout(30)
+        nic = {"host_name": f"v{stranger}", "nictype": "bridged", "shared": "10.98.0.1", "project": "p"}
+        await nft.load(nic_rules(nic))
+        ip("-n", stranger, "addr", "add", "10.98.0.5/24", "dev", "eth0")
+        ip("-n", stranger, "route", "add", "default", "via", "10.98.0.1")
+        for address in ("10.99.1.1", "10.98.0.1"):
+            asks = f"import socket; socket.socket(type=socket.SOCK_DGRAM).sendto(b'{address}', ('{address}', 53))"
+            assert inside(stranger, sys.executable, "-c", asks).returncode == 0
+        assert server.recv(20) == b"10.98.0.1"
+
+
 async def test_the_address_of_a_nic_that_is_gone_is_free(driver, process):
     """A tenant gave his nic one MAC address after the other, and each kept its lease for an hour."""
     assert await driver.serve(process, spec(hosts={**HOSTS, "p_c3.eth0": "10:66:6a:00:00:99,c3"}))

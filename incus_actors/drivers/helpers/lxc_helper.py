@@ -46,8 +46,8 @@ def configure(container: object, items: list[str]) -> str:
     return ""
 
 
-def disk_hook(control: int, path: str) -> str:
-    """Return the hook that gives a container its disks. All it does is to wake a fork of ours, which has loaded mount_helper.py meanwhile: to
+def device_hook(control: int, path: str, nics: list[str]) -> str:
+    """Return the hook that gives a container `nics` ("link name") and the disks that `path` names, if any. All it does is to wake a fork of ours, which has loaded mount_helper.py meanwhile: to
     start Python then would be a quarter of a start."""
     (asked, ask), (answer, answering) = os.pipe(), os.pipe()
     if os.fork() == 0:
@@ -56,7 +56,13 @@ def disk_hook(control: int, path: str) -> str:
                 os.close(descriptor)
             import mount_helper  # type: ignore[import-not-found]
 
-            if (pid := os.read(asked, 32).decode().strip()) and mount_helper.hook(path, pid):
+            if nics:
+                from networks.network_start import move_in  # type: ignore[import-not-found]
+
+            pid = os.read(asked, 32).decode().strip()
+            for nic in nics:
+                move_in(*nic.split(" ", 1), int(pid))
+            if pid and (not path or mount_helper.hook(path, pid)):
                 os.write(answering, b"\n")
         finally:
             os._exit(0)  # without an answer the hook fails
@@ -70,7 +76,8 @@ def start(control: int, module: object, fields: Fields) -> None:
     """Start a container with a monitor of liblxc as its parent; answer with the pid of init."""
     one = dict(fields)
     container = module.Container(one["name"], one["path"])  # type: ignore[attr-defined]
-    hooks = [f"lxc.hook.start-host={disk_hook(control, path)}" for path in all_of(fields, "disks")]
+    disks, nics = one.get("disks", ""), all_of(fields, "nic")
+    hooks = [f"lxc.hook.start-host={device_hook(control, disks, nics)}"] if disks or nics else []
     if refused := configure(container, [*all_of(fields, "config"), *hooks]):
         send(control, error=f"liblxc refused {refused}")
         return

@@ -311,7 +311,14 @@ def _network(spec: InstanceSpec) -> list[tuple[str, str]]:
     return items
 
 
+def comes_by_hook(spec: InstanceSpec, device: Mapping[str, str]) -> bool:
+    """Return whether liblxc must not know of a device (helpers/networks/network_start.py)."""
+    return spec.restricted and device.get("type") == "nic" and device.get("nictype") == "bridged"
+
+
 def _nic(prefix: str, spec: InstanceSpec, name: str, device: Mapping[str, str]) -> list[tuple[str, str]]:
+    if comes_by_hook(spec, device):
+        return [(f"{prefix}.type", "empty"), (f"{prefix}.flags", "up")]
     pair = device.get("nictype") in PAIRED
     kind = "macvlan" if device.get("nictype") == "macvlan" else "phys"
     items = [(f"{prefix}.type", kind), (f"{prefix}.flags", "up"), (f"{prefix}.name", inside_name(spec, name))]

@@ -18,7 +18,7 @@ from incus_actors.drivers.lxc import devices as lxc_devices
 from incus_actors.drivers.lxc import disks as lxc_disks
 from incus_actors.drivers.lxc import liblxc, notify, seccomp
 from incus_actors.drivers.lxc import nics as lxc_nics
-from incus_actors.drivers.lxc.config import lxc_config
+from incus_actors.drivers.lxc.config import comes_by_hook, host_interface, inside_name, lxc_config, peer_interface
 from incus_actors.drivers.lxc.host import LxcHost, load_modules, require_parents
 from incus_actors.drivers.networks.network_helper import NetworkHelper
 from incus_actors.drivers.storage.pool_threads import on_pool
@@ -80,6 +80,8 @@ class Starter:
         await self._with_nics(spec)
         fields = [("do", "start"), ("name", spec.disk_name), ("path", str(self._host.lxc_path))]
         fields += [("disks", str(wanted)) for wanted in (lxc_disks.start_file(spec),) if wanted.exists()]
+        nics = [name for name, device in sorted(spec.devices.items()) if comes_by_hook(spec, device)]
+        fields += [("nic", f"{peer_interface(host_interface(spec, name))} {inside_name(spec, name)}") for name in nics]
         fields += [("config", f"{key}={value}") for key, value in items]
         try:
             answer = await run_helper("lxc_helper", ["start"], fields, begun=await self._forks.begin())

@@ -195,20 +195,23 @@ def connections_table(table: str) -> str:
 def connections(table: str, network: str, config: Mapping[str, str], share: int) -> str:
     """Return what makes the table by which a restricted project begins no more than `share` tracked connections on a bridge: when the
     kernel's table is full, the host itself gets no new one. What was counted stays when it is made again, or when a nic goes. From another
-    bridge it asks this one's DNS nothing."""
+    bridge it asks this one's DNS nothing, and from this one it says no address that the host has elsewhere."""
     name = connections_table(table)
     marked = f'iifname "{network}" {_OF_TENANT}'
     foreign = f'iifname != "{network}" {_OF_TENANT} meta l4proto {{ tcp, udp }} th dport 53'
     names = [f"{foreign} {'ip' if one.version == 4 else 'ip6'} daddr {one} drop" for one in _addresses(config)]
     over = f"add @open {{ meta mark ct count over {max(share // _LISTS, 1)} }}"
     rules = [f"{marked} ct state new ct status & confirmed == 0 {over} drop", f"{marked} meta mark set 0"]
+    # One packet in a victim's name would make all that follows an answer, which passes the victim's lists
+    nameless = ("ip saddr != 0.0.0.0", "ip6 saddr != { ::, fe80::/10 }")
+    forged = [f"{marked} {source} fib saddr . iif oif missing drop" for source in nameless]
     lines = [
         f"table inet {name} {{",
         " set open { type mark; size 65535; flags dynamic; }",
         "}",
         f"flush table inet {name}",
         f"table inet {name} {{",
-        *chain("names", "filter", "prerouting", -210, names),
+        *chain("untracked", "filter", "prerouting", -210, [*names, *forged]),
         *chain("counted", "filter", "prerouting", -199, rules),  # tracking is at -200; nobody else sees the mark
         "}",
     ]

@@ -115,7 +115,12 @@ async def test_what_changes_is_changed_and_the_rest_stays(driver):
         assert "10.98.0.0/24" in ip("route", "show", "proto", "static")
         await driver.ensure(spec(ipv4__address="none", ipv4__nat="", ipv6__nat="", ipv6__firewall="false"))
         assert "10.98.0.0/24" not in ip("route", "show", "proto", "static")
-        assert re.findall(r"chain (\w+)", rules()) == ["heard", "names", "counted", "own"]  # any bridge watches tenants
+        assert re.findall(r"chain (\w+)", rules()) == [
+            "heard",
+            "untracked",
+            "counted",
+            "own",
+        ]  # any bridge watches tenants
         assert json.loads(ip("-j", "link", "show", "master", "br0"))  # the station's port was never touched
 
 

@@ -235,6 +235,25 @@ async def test_a_tenant_on_another_bridge_is_told_no_names(driver):
         assert server.recv(20) == b"10.98.0.1"
 
 
+async def test_a_tenant_sends_nothing_in_the_name_of_another_network(driver):
+    """What he sent there next was an answer, to the lists of that network."""
+    await driver.ensure(spec())
+    with station("br0") as stranger, socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as server:
+        server.bind(("", 9))
+        server.settimeout(30)
+        Path("/proc/sys/net/ipv4/conf/br0/rp_filter").write_text("0")
+        await nft.load(nic_rules({"host_name": f"v{stranger}", "shared": "10.99.1.1", "project": "p"}))
+        for address in ("10.99.1.5/24", "10.98.0.5/32"):
+            ip("-n", stranger, "addr", "replace", address, "dev", "eth0")
+        ip("-n", stranger, "neigh", "replace", "10.99.1.1", "lladdr", link("br0")["address"], "dev", "eth0")
+        for source in ("10.98.0.5", "10.99.1.5"):
+            sends = (
+                f"import socket; s = socket.socket(type=2); s.bind(('{source}', 0)); s.sendto(b'', ('10.99.1.1', 9))"
+            )
+            assert inside(stranger, sys.executable, "-c", sends).returncode == 0
+        assert server.recvfrom(1)[1][0] == "10.99.1.5"
+
+
 async def test_the_address_of_a_nic_that_is_gone_is_free(driver, process):
     """A tenant gave his nic one MAC address after the other, and each kept its lease for an hour."""
     assert await driver.serve(process, spec(hosts={**HOSTS, "p_c3.eth0": "10:66:6a:00:00:99,c3"}))

@@ -61,9 +61,10 @@ _ISOLATED: Final = "security.idmap.isolated"
 NETWORK_NOT_ALLOWED: Final = "Network not allowed in project"
 VOLUME: Final = "custom volume"
 IMAGES: Final = "images"
-#: Characters: whoever looks at an instance reads all of its configuration, with its profiles. A key takes as long as so many more.
-CONFIG_MAX: Final = 1 << 20
-KEY_CHARACTERS: Final = 1000  #: so there are at most some thousand keys
+#: Bytes: whoever looks at an instance reads all of its configuration, with its profiles, and a change of it is one entry of the log with the
+#: old and the new one. A key counts as so many more.
+CONFIG_MAX: Final = 400 << 10
+KEY_BYTES: Final = 400  #: so there are at most some thousand keys
 
 
 class Subject(Struct, frozen=True):
@@ -119,7 +120,7 @@ def check_restrictions(name: str, project: Config, subject: Subject) -> None:
     if not restricted(project):
         return
     texts = [subject.config, *subject.devices.values()]
-    check_size(name, subject, sum(map(characters, texts)))
+    check_size(name, subject, sum(map(config_bytes, texts)))
     for key, value in sorted(subject.config.items()):
         _check_key(name, project, subject, key, value)
     if subject.type == "container":  # Incus lets who leaves the key out get around it
@@ -136,9 +137,9 @@ def check_restrictions(name: str, project: Config, subject: Subject) -> None:
             )
 
 
-def characters(config: Config) -> int:
+def config_bytes(config: Config) -> int:
     """Return how much a configuration counts."""
-    return sum(len(key) + len(value) + KEY_CHARACTERS for key, value in config.items())
+    return sum(len(f"{key}{value}".encode(errors="replace")) + KEY_BYTES for key, value in config.items())
 
 
 def check_size(name: str, subject: Subject, size: int) -> None:
@@ -146,7 +147,7 @@ def check_size(name: str, subject: Subject, size: int) -> None:
     if size > CONFIG_MAX:
         raise MemberError(
             f'The configuration of {_noun(subject)} "{subject.name}" of project "{name}" is too large:'
-            f" {CONFIG_MAX >> 20} MiB, in which each key counts as {KEY_CHARACTERS} characters more"
+            f" {CONFIG_MAX >> 10} KiB, in which each key counts as {KEY_BYTES} bytes more"
         )
 
 

@@ -7,6 +7,7 @@ from collections.abc import Mapping
 
 import pytest
 
+from incus_actors.consensus.core.types import Limits
 from incus_actors.domain import project_rules as rules
 from incus_actors.domain.project_rules import Subject
 from incus_actors.errors import ApiError, ForbiddenError, MemberError
@@ -239,5 +240,12 @@ def test_targets(project, target, groups, text):
 def test_an_instance_that_nobody_could_look_at():
     large = {f"user.k{number}": "" for number in range(1100)}  # each is a row, and a step for whoever reads it
     rules.check_restrictions("p", {}, Subject("c1", "container", large, ROOT))
-    with pytest.raises(MemberError, match=r'^The configuration of container "c1" of project "p" is too large: 1 MiB'):
+    with pytest.raises(MemberError, match=r'^The configuration of container "c1" of project "p" is too large: 400 KiB'):
         rules.check_restrictions("p", {"restricted": "true"}, Subject("c1", "container", large, ROOT))
+
+
+def test_no_configuration_is_too_large_to_be_changed():
+    """A change is one entry with the old and the new one: with `security.protection.delete` the operator could not even delete it."""
+    half = {"user.x": "ä" * (Limits().body_bytes // 4)}
+    with pytest.raises(MemberError, match="too large"):
+        rules.check_restrictions("p", {"restricted": "true"}, Subject("c1", "container", half, ROOT))

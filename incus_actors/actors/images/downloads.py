@@ -25,7 +25,6 @@ from incus_actors.actors.runtime.messages import remote_message
 from incus_actors.actors.runtime.ref import ActorRef, AskError
 from incus_actors.consensus.commit import DuplicateError, TransactionConflictError
 from incus_actors.domain.image_times import time_of
-from incus_actors.domain.project_rules import characters
 from incus_actors.drivers.images.base import ImageFiles, ImageMetadata, OtherImageError
 from incus_actors.errors import ApiError, ConflictError, MemberError, NotFoundError, OutcomeUnknownError
 from incus_actors.model.architectures import number_of
@@ -55,6 +54,7 @@ RENEW_S = 8.0
 #: Characters: every member keeps what a server says of its images. Of one that a tenant names each key counts as some more, as in all that
 #: restricted projects have: the image may belong to a project that isn't.
 PROPERTIES_MAX = 64 << 10
+PROPERTY_COSTS = 1000  #: so much more each counts in what a tenant has named
 NAME_MAX = 255
 
 Told = Callable[[str, int, int, int], None]  #: part, bytes so far, bytes in all, bytes per second
@@ -395,7 +395,7 @@ class DownloadsActor(Actor):
             room = NOTHING if known else self._room(database, wish.project, files.size_bytes, wish.replaces)
         offer = replace(offer, properties={}, architecture="", created_at=0, expires_at=0) if wish.plain else offer
         properties = {**(offer.properties or metadata.properties), **wish.properties}
-        size = characters(properties) if origin.confined else sum(map(len, (*properties, *properties.values())))
+        size = sum(map(len, (*properties, *properties.values()))) + origin.confined * PROPERTY_COSTS * len(properties)
         if size > PROPERTIES_MAX:
             raise MemberError(f'The properties of image "{files.fingerprint[:12]}" are too long')
         new = NewImage(

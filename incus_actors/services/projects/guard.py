@@ -221,7 +221,7 @@ def _take_for_instances(
 def check_size(db: Reader, project: str, kind: str, name: str, config: Config) -> None:
     """Raise MemberError if something of a restricted project, of whatever `kind`, would have so much that others wait for it."""
     if rules.restricted(config_of(db, project)):
-        rules.check_size(project, Subject(name, kind, {}, {}), rules.characters(config))
+        rules.check_size(project, Subject(name, kind, {}, {}), rules.config_bytes(config))
 
 
 def check_snapshots(db: Reader, project: str, snapshots: Iterable[tuple[str, Iterable[Config]]]) -> None:
@@ -229,7 +229,7 @@ def check_snapshots(db: Reader, project: str, snapshots: Iterable[tuple[str, Ite
     and all that is configured of it: archives and other servers may say anything."""
     if rules.restricted(config_of(db, project)):
         for name, configs in snapshots:
-            rules.check_size(project, Subject(name, "snapshot", {}, {}), sum(map(rules.characters, configs)))
+            rules.check_size(project, Subject(name, "snapshot", {}, {}), sum(map(rules.config_bytes, configs)))
 
 
 def check_volume(
@@ -408,7 +408,7 @@ def _check_sizes(
     """Raise MemberError if one of these instances would have too much with the new profile."""
     if not changed or not rules.restricted(project.config):
         return
-    sizes, new = queries.sizes(db, project.name, profile_id, rules.KEY_CHARACTERS), rules.characters(layer.config)
+    sizes, new = queries.sizes(db, project.name, profile_id, rules.KEY_BYTES), rules.config_bytes(layer.config)
     try:
         for subject in changed:
             rules.check_size(project.name, subject, sizes.get(subject.name, 0) + new)

@@ -127,9 +127,9 @@ def without_own_business(config: Mapping[str, str]) -> Config:
 
 
 def sizes(db: Reader, project: str, but: int, each: int) -> dict[str, int]:
-    """Return how many characters of configuration each instance of a project has, with its profiles `but` one, by name; a key counts as
+    """Return how many bytes of configuration each instance of a project has, with its profiles `but` one, by name; a key counts as
     `each` more."""
-    size = f"SUM(LENGTH(key) + IFNULL(LENGTH(value), 0) + {each})"
+    size = f"SUM(LENGTH(CAST(key AS BLOB)) + IFNULL(LENGTH(CAST(value AS BLOB)), 0) + {each})"
     rows = db.query(
         f"WITH sizes AS MATERIALIZED (SELECT profile_id, {size} AS size FROM profiles_config WHERE profile_id <> ? GROUP BY profile_id)"
         f" SELECT i.name, (SELECT IFNULL({size}, 0) FROM instances_config c WHERE c.instance_id = i.id)"

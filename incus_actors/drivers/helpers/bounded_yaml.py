@@ -1,7 +1,7 @@
 """YAML that strangers wrote: read whole, but never more than it looks like.
 
 Owns the limit on references: a few hundred bytes of them unfold to gigabytes in whoever copies, converts or prints the result.
-Used by what reads metadata.yaml, in the daemon and in archive_helper.py; must import nothing of the package.
+Used by what reads and writes indexes and metadata.yaml, in the daemon and in archive_helper.py; must import nothing of the package.
 """
 
 import itertools
@@ -52,3 +52,14 @@ def unfolded(node: Any, known: dict[int, int]) -> int:
         own = len(node.value) if isinstance(node.value, str) else 0
         known[id(node)] = 8 + own + sum(unfolded(part, known) for part in inner)
     return known[id(node)]
+
+
+def dump(value: Any, *, sort_keys: bool = False, allow_unicode: bool = False) -> bytes:
+    """Return YAML without references. By libyaml: PyYAML's own emitter takes seconds for a MiB, in which every other thread crawls."""
+    import yaml  # heavy
+
+    class Dumper(getattr(yaml, "CSafeDumper", yaml.SafeDumper)):  # type: ignore[misc]
+        def ignore_aliases(self, data: Any) -> bool:
+            return True
+
+    return str(yaml.dump(value, Dumper=Dumper, sort_keys=sort_keys, allow_unicode=allow_unicode)).encode()

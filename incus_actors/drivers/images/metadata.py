@@ -70,11 +70,10 @@ def read_metadata(volume: Path) -> dict[str, Any]:
 
 def write_metadata(volume: Path, metadata: dict[str, Any]) -> None:
     """Replace metadata.yaml. Raises BadRequestError for one that would keep threads busy, and that nobody could read again."""
-    import yaml  # heavy
 
     if msgspec.json.encode(metadata).count(b'"') > 2 * STRINGS_MAX:
         raise BadRequestError("The metadata has too many parts")
-    write_plain(volume / "metadata.yaml", yaml.safe_dump(metadata, allow_unicode=True, sort_keys=False).encode())
+    write_plain(volume / "metadata.yaml", bounded_yaml.dump(metadata, allow_unicode=True))
 
 
 def _templates(volume: Path) -> Path:

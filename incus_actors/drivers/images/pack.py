@@ -16,6 +16,7 @@ from typing import Any
 from incus_actors.drivers import commands
 from incus_actors.drivers.commands import Within
 from incus_actors.drivers.disk_room import while_room
+from incus_actors.drivers.helpers import bounded_yaml
 from incus_actors.drivers.images.files import INCOMING
 from incus_actors.drivers.images.unpack import ATTRIBUTES, PACKED_DISK
 from incus_actors.drivers.rootfs import IDS, RootfsOwners
@@ -33,7 +34,6 @@ async def pack(volume: Path, metadata: Mapping[str, Any], algorithm: str, beside
 
     Raises BadRequestError for an unknown algorithm, CommandError, OSError.
     """
-    import yaml
 
     disk = volume / DISK_FILE  # of a virtual machine
     makes_squashfs = algorithm == SQUASHFS and not await on_pool(disk.is_file)  # such a disk is compressed by itself
@@ -41,7 +41,7 @@ async def pack(volume: Path, metadata: Mapping[str, Any], algorithm: str, beside
     await on_pool(beside.mkdir, mode=0o700, parents=True, exist_ok=True)
     with tempfile.TemporaryDirectory(prefix=INCOMING, dir=beside) as name:
         work = Path(name)
-        await on_pool((work / "metadata.yaml").write_text, yaml.safe_dump(dict(metadata), sort_keys=True))
+        await on_pool(lambda: (work / "metadata.yaml").write_bytes(bounded_yaml.dump(dict(metadata), sort_keys=True)))
         command = ["tar", "--create", "--file=-", "--numeric-owner", *ATTRIBUTES]
         if makes_squashfs:
             packer = ["sqfstar", "-quiet", "-no-progress", "-comp", "zstd", str(work / SQUASHFS)]

@@ -49,7 +49,6 @@ class BackupIndex(Struct, frozen=True):
 
 def dump_index(row: VolumeRow, snapshots: Sequence[SnapshotRow], *, optimized: bool) -> bytes:
     """Return index.yaml of a volume."""
-    import yaml  # heavy
 
     config: dict[str, Any] = {
         "volume": {
@@ -86,7 +85,7 @@ def dump_index(row: VolumeRow, snapshots: Sequence[SnapshotRow], *, optimized: b
         "type": row.type,
         "config": config,
     }
-    return str(yaml.safe_dump(index, sort_keys=False)).encode()
+    return bounded_yaml.dump(index)
 
 
 def load_yaml(data: bytes) -> Mapping[str, Any]:

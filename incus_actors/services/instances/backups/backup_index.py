@@ -13,6 +13,7 @@ import msgspec
 
 from incus_actors.domain.instance_config import HIDDEN_PREFIX, check_config
 from incus_actors.domain.instances import INSTANCE_TYPES, check_own_devices
+from incus_actors.drivers.helpers.bounded_yaml import dump
 from incus_actors.errors import BadRequestError
 from incus_actors.model.instances import ZERO_TIME, Instance, InstanceBackup, InstanceSnapshot
 from incus_actors.services.instances.snapshots import check_name
@@ -104,17 +105,6 @@ def dump_index(name: str, row: VolumeRow, found: Mapping[str, Any], *, optimized
             "config": found,
         }
     )
-
-
-def dump(found: Mapping[str, Any]) -> bytes:
-    """Return YAML without references: each place says all."""
-    import yaml  # heavy
-
-    class Dumper(yaml.SafeDumper):
-        def ignore_aliases(self, data: Any) -> bool:
-            return True
-
-    return str(yaml.dump(found, Dumper=Dumper, sort_keys=False)).encode()
 
 
 # --- reading ------------------------------------------------------------------------------------------------

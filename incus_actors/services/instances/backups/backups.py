@@ -16,6 +16,7 @@ from incus_actors.actors.instances.snapshot_plans import check_idle
 from incus_actors.actors.runtime.system import ActorSystem
 from incus_actors.actors.storage.messages import ActivateVolume
 from incus_actors.domain.instances import idmap_json
+from incus_actors.drivers.helpers.bounded_yaml import dump
 from incus_actors.drivers.images.metadata import write_plain
 from incus_actors.drivers.rootfs import IDS, RootfsOwners
 from incus_actors.drivers.storage.pool_threads import on_pool
@@ -24,7 +25,7 @@ from incus_actors.errors import BadRequestError, ConflictError, NotFoundError
 from incus_actors.model.caller import Caller
 from incus_actors.model.instances import InstanceBackup, InstanceBackupsPost
 from incus_actors.model.volumes import BackupsPost
-from incus_actors.services.instances.backups.backup_index import described, dump, dump_index, shown
+from incus_actors.services.instances.backups.backup_index import described, dump_index, shown
 from incus_actors.services.instances.instances import InstanceService
 from incus_actors.services.instances.snapshots import InstanceSnapshotService
 from incus_actors.services.progress import Report

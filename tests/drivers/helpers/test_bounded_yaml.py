@@ -1,0 +1,17 @@
+"""YAML that has what tenants have written."""
+
+from __future__ import annotations
+
+import pytest
+import yaml
+
+from incus_actors.drivers.helpers import bounded_yaml
+
+
+def test_it_is_written_by_libyaml_and_without_references(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Eight backups of an instance with a long configuration kept a member from answering for minutes."""
+    monkeypatch.delattr(yaml.emitter.Emitter, "emit")
+    config = {"user.long": "x y " * 1000, "user.odd": "ä\n\t'yes' \x1b", "user.number": "010"}
+    written = bounded_yaml.dump({"one": config, "other": config})
+    assert b"&id" not in written
+    assert bounded_yaml.load(written) == {"one": config, "other": config}

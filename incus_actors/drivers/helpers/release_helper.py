@@ -146,7 +146,9 @@ def main() -> None:
     """Run `<socket>`: answer with those that were ended, the number of each one's init and what it is called."""
     control = int(sys.argv[1])
     os.set_inheritable(control, False)
-    what = dict(receive(control))["what"]
+    what = dict(receive(control)).get("what")
+    if what is None:  # the daemon has ended
+        return
     ended = [("done", "")]
     for init in stubborn() if what == "interfaces" else asleep():
         name = name_of(init)

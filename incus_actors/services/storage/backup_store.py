@@ -28,7 +28,7 @@ from incus_actors.drivers.storage import backup_files
 from incus_actors.drivers.storage.backup_files import FileItem, TreeItem
 from incus_actors.drivers.storage.base import DISK_FILE, RAW, TAR, backup_prefix
 from incus_actors.drivers.storage.path_storage import tar_of
-from incus_actors.drivers.storage.pool_threads import on_pool
+from incus_actors.drivers.storage.pool_threads import on_pool, to_the_end
 from incus_actors.drivers.storage.sizes import disk_at
 from incus_actors.drivers.storage.specs import VolumeSpec
 from incus_actors.errors import (
@@ -81,7 +81,7 @@ class BackupStore:
         self._host = host
         self._plans = plans
         self._algorithm = algorithm
-        self._reading = asyncio.Lock()
+        self._indexing = asyncio.Lock()
         self._base = backup_files.kept_at(host.directory, 0).parent
 
     # --- reading --------------------------------------------------------------------------------------------
@@ -187,14 +187,14 @@ class BackupStore:
         self, contents: Contents, post: BackupsPost, path: Path
     ) -> AsyncIterator[list[FileItem | TreeItem]]:
         """Give what an archive consists of, in order, for as long as the block lasts. `path`: where it may spool."""
-        contents.check()
         volume, ids = contents.volume, snapshot_ids(self._host, contents.row)
         driver = self._host.storage[contents.volume.pool.driver]
         form = driver.stream_formats[0]
         optimized = post.optimized_storage and form not in (TAR, RAW)
         if volume.kind == "virtual-machine" and not optimized:
             _check_apart(contents.snapshots)
-        index = await asyncio.to_thread(contents.index, optimized)
+        index = await self.on_index(contents.index, optimized)
+        contents.check()
         items: list[FileItem | TreeItem] = [FileItem(backup_files.INDEX, len(index), backup_files.bytes_of(index))]
         async with contextlib.AsyncExitStack() as held:
             if optimized:
@@ -284,10 +284,10 @@ class BackupStore:
 
     # --- what comes in --------------------------------------------------------------------------------------
 
-    async def read_index(self, load: Callable[..., T], *files: bytes) -> T:
-        """Return what `load` makes of the index of an upload. One at a time: whoever sends many keeps no thread from others."""
-        async with self._reading:
-            return await asyncio.to_thread(load, *files)
+    async def on_index(self, work: Callable[..., T], *arguments: object) -> T:
+        """Return the result of reading or writing an index. One at a time, also when cancelled: many such threads leave the event loop no turn."""
+        async with self._indexing:
+            return await to_the_end(asyncio.to_thread(work, *arguments))
 
     async def save_upload(self, chunks: AsyncIterator[bytes], project: str) -> Path:
         """Write an upload for a project into a file; whoever gets it removes it. Raises DriverError when there is no room, MemberError

@@ -153,7 +153,7 @@ class VolumeBackupService:
         self, pool: str, project: str, name: str, upload: Path | ArrivingArchive, *, limited: bool
     ) -> VolumeRow:
         archive = Archive(upload) if isinstance(upload, Path) else upload
-        index = await self.store.read_index(load_index, await archive.index())
+        index = await self.store.on_index(load_index, await archive.index())
         driver = self._tools.pool(pool).driver
         if index.optimized and index.backend != driver:
             raise BadRequestError(

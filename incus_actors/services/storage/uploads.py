@@ -62,7 +62,7 @@ async def take(
 
 async def _is_enough(store: BackupStore, passes: Callable[[bytes, bytes], bool], index: bytes, follows: bytes) -> bool:
     try:
-        return await store.read_index(passes, index, follows)
+        return await store.on_index(passes, index, follows)
     except ApiError:  # whoever reads the whole says so
         return False
 

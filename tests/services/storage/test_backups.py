@@ -7,6 +7,7 @@ import contextlib
 import io
 import os
 import tarfile
+import threading
 
 import pytest
 from drivers_kit import stream
@@ -367,3 +368,15 @@ async def test_no_backup_takes_the_file_of_another(machine):
     with pytest.raises(ApiError):
         await making
     assert all(backups.file(at("v1"), name).is_file() for name in ("b", "b.new"))
+
+
+async def test_an_index_that_was_cancelled_keeps_its_turn(machine):
+    """Begun and cancelled in a loop, they were so many threads that the member lost its lease."""
+    store, begun, over = machine.volumes.backups.store, threading.Event(), threading.Event()
+    first = spawn(store.on_index(lambda: (begun.set(), over.wait(30))), name="index")
+    await asyncio.to_thread(begun.wait, 30)
+    first.cancel()
+    second = spawn(store.on_index(over.is_set), name="index")
+    await asyncio.wait([second], timeout=0.05)
+    over.set()
+    assert await second

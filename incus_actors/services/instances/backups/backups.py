@@ -6,7 +6,6 @@ back is imports.py. An archive is one that a real Incus takes.
 
 from __future__ import annotations
 
-import asyncio
 from collections.abc import AsyncGenerator
 from pathlib import Path
 from typing import Any
@@ -150,8 +149,9 @@ class InstanceBackupService:
         row, volume = self._volume(record), self._host.volume_of(record)
         root = await self._system.ref(STORAGE_PATH).ask(ActivateVolume(volume), deadline_s=60)
         found = await self._described(record, row, root, alone=wish.volume_only)
-        text = await asyncio.to_thread(dump, found)
+        text = await self._store.on_index(dump, found)
         if wish.optimized_storage:  # such a stream has the volume as it is
+            self._check_same(record, row)
             try:
                 await on_pool(write_plain, root / NOTES, text)
             except OSError as error:

@@ -90,7 +90,7 @@ class InstanceImportService:
         if self._placer.types_differ():
             archive, beginning = await look(archive, small=True)
             with contextlib.suppress(BadRequestError):  # whoever reads the whole says so
-                kind = "" if beginning is None else await self._store.read_index(type_in, beginning.index)
+                kind = "" if beginning is None else await self._store.on_index(type_in, beginning.index)
         if not target and self._placer.may_have(project, kind):
             return 0, archive
         fit = await self._placer.place(target, name, project=project, instance_type=kind or "container", caller=caller)
@@ -147,9 +147,9 @@ class InstanceImportService:
     ) -> None:
         archive, other = Archive(upload) if isinstance(upload, Path) else upload, b""
         data = await archive.index()
-        if isinstance(archive, Archive) and await self._store.read_index(needs_other, data):
+        if isinstance(archive, Archive) and await self._store.on_index(needs_other, data):
             other = await archive.text(OTHER_INDEX)
-        index = await self._store.read_index(load_index, data, other)
+        index = await self._store.on_index(load_index, data, other)
         name = name or index.name
         self._check_free(project, name)
         if index.optimized and limited:

@@ -90,6 +90,8 @@ async def test_nobody_fills_the_database(machine, tenant):
     ):
         status, text = await tenant(name, body, **parameters)
         assert (status, text.startswith('Reached maximum aggregate value "20KiB"')) == (500, True)
+    for name, to in (("c1", "c2"), ("c2", "c1")):  # the route of moves
+        assert await tenant("instances.rename", {"name": to}, name=name) == (200, "")
     assert (await tenant("instances.state.replace", {"action": "start"}, name="c1"))[0] == 200
     assert (await tenant("instances.update", {"config": {"user.a": ""}}, name="c1"))[0] == 200
     assert (await tenant("instances.state.replace", {"action": "stop", "force": True}, name="c1"))[0] == 200

@@ -73,7 +73,8 @@ def routes() -> list[RouteSpec]:
         one("GET", "", get_instance),
         one("PUT", "", put_instance),
         one("PATCH", "", patch_instance),
-        RouteSpec("POST", _ONE, post_instance, forward=_source_member, project_scoped=True),
+        # A full project must be able to leave a member. What a move would add is refused by the database itself.
+        RouteSpec("POST", _ONE, post_instance, forward=_source_member, project_scoped=True, grows=False),
         one("DELETE", "", delete_instance),
         one("POST", "/rebuild", rebuild_instance),
         one("GET", "/state", get_state),

@@ -117,7 +117,7 @@ class Guard:
                 if self._socket is not None and isinstance(error, TimeoutError):
                     self._end(self._socket)
                 self.close()
-                raise DriverError(f"The guard doesn't answer: {error or 'timed out'}") from error
+                raise DriverError(f"The guard doesn't answer: {str(error) or 'timed out'}") from error
             except BaseException:
                 self.close()  # its answer to this must not be taken for that to another
                 raise

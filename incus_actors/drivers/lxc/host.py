@@ -134,7 +134,7 @@ class LxcHost:
                 with contextlib.suppress(OSError):
                     cgroups.set_frozen(self.layout, running.group, False)
             word = "freeze" if frozen else "unfreeze"
-            raise DriverError(f"Failed to {word} the instance: {error or 'timed out'}") from error
+            raise DriverError(f"Failed to {word} the instance: {str(error) or 'timed out'}") from error
 
     async def kill(self, running: RunningContainer) -> None:
         """Kill it; return when it has ended, or after _KILL_S. Raises DriverError."""

@@ -116,7 +116,7 @@ class LeaseGroups:
         except (OSError, TimeoutError) as error:
             if isinstance(error, FileNotFoundError) and not self.has(disk_name):
                 return  # the group has gone: nobody is left in it
-            raise DriverError(f"{disk_name} can't be killed: {error or 'timed out'}") from error
+            raise DriverError(f"{disk_name} can't be killed: {str(error) or 'timed out'}") from error
 
     async def _stand_still(self, group: str) -> None:
         """Freeze a group; return when nothing in it runs. Who waits for a file system of the instance's own can't be frozen, as that one stands

@@ -7,14 +7,16 @@ import subprocess
 import threading
 from collections.abc import Iterator
 from pathlib import Path
+from types import SimpleNamespace
 from typing import Any
 
 import pytest
 from msgspec.structs import replace
 
 from incus_actors.drivers import cgroups, processes
-from incus_actors.drivers.base import InstanceSpec, RunStatus
+from incus_actors.drivers.base import DriverError, InstanceSpec, RunStatus
 from incus_actors.drivers.lxc import driver as lxc_driver
+from incus_actors.drivers.lxc import host as lxc_host
 from incus_actors.drivers.lxc import running
 from incus_actors.drivers.lxc.driver import LxcDriver
 from incus_actors.drivers.lxc.running import RunningContainer
@@ -94,3 +96,11 @@ async def test_no_groups_of_an_instance_are_looked_through_on_the_event_loop(
     assert await driver.recover([spec]) == [spec]
     assert len(looking) == 2
     assert threading.main_thread() not in looking
+
+
+async def test_a_pause_that_takes_too_long_says_so(tmp_path, monkeypatch):
+    monkeypatch.setattr(lxc_host, "_FREEZE_S", 0.01)
+    monkeypatch.setattr(cgroups, "set_frozen", lambda *_: None)
+    monkeypatch.setattr(cgroups, "is_settled", lambda *_: False)
+    with pytest.raises(DriverError, match="Failed to freeze the instance: timed out"):
+        await LxcDriver(tmp_path)._host.set_frozen(SimpleNamespace(group="c1"), True)

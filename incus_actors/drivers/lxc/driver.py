@@ -153,8 +153,7 @@ class LxcDriver:
         self, spec: InstanceSpec, *, timeout_s: float = -1, force: bool = False, hurry: bool = False
     ) -> None:
         """Stop and wait until every trace is gone. Raises InstanceBusyError, StopTimeoutError."""
-        await self._settled(spec)
-        running = self._find(spec)
+        running = await self._living(spec)
         if running is None:
             raise InstanceBusyError("The instance is already stopped")
         if self.leases.is_frozen(spec.disk_name):
@@ -219,7 +218,7 @@ class LxcDriver:
 
     async def apply_limits(self, spec: InstanceSpec) -> None:
         """Write changed `limits.*` to the control groups of a running instance; nothing for a stopped one."""
-        running = self._find(spec)
+        running = await self._living(spec)
         if running is not None:
             await load_modules(spec.config.get("linux.kernel_modules", ""))
             files = changed_files(running.spec.config, spec.config, self._host.machine(), spec.disk_name)
@@ -233,10 +232,12 @@ class LxcDriver:
             old, new = await on_pool(throttles.wanted, running.spec), await on_pool(throttles.wanted, spec)
             await throttles.apply(self._host.layout, running.group, old, new)
             running.spec = spec
+            if running.ended.done():  # it reboots, with what it had
+                await self.apply_limits(spec)
 
     async def update_devices(self, spec: InstanceSpec) -> None:
         """Plug devices in and out of a running container. Raises DriverError."""
-        running = self._find(spec)
+        running = await self._living(spec)
         if running is not None:
             await self._host.permit(running, spec, self._extension)
             await lxc_devices.plug(self._helper, spec, running.init.pid)
@@ -255,8 +256,7 @@ class LxcDriver:
 
     async def state(self, spec: InstanceSpec) -> RunState:
         """Return what is true now; starts no process, reads some ten small files, and asks a thread for the network."""
-        await self._settled(spec)
-        running = self._find(spec)
+        running = await self._living(spec)
         if running is None:
             return STOPPED
         state = await self._host.state_of(running)
@@ -264,14 +264,12 @@ class LxcDriver:
 
     async def measure(self, spec: InstanceSpec) -> Measured | None:
         """Return what the control groups and the root disk's file system say; None if it doesn't run."""
-        await self._settled(spec)
-        running = self._find(spec)
+        running = await self._living(spec)
         return None if running is None else await self._host.measured(running, await file_system(spec.rootfs))
 
     async def exec(self, spec: InstanceSpec, request: ExecRequest) -> ExecSession:
         """Run a command inside; returns once it runs. Raises BadRequestError, ExecError (127, 126)."""
-        await self._settled(spec)
-        running = self._find(spec)
+        running = await self._living(spec)
         if running is None:
             raise BadRequestError("Instance is not running")
         if self._host.is_paused(running):
@@ -283,8 +281,7 @@ class LxcDriver:
 
     async def files(self, spec: InstanceSpec, command: Command, fields: Sequence[tuple[str, str]] = ()) -> FileHelper:
         """Return a helper that does `command` at the container's files, running or not. Raises DriverError."""
-        await self._settled(spec)
-        running = self._find(spec)
+        running = await self._living(spec)
         if running is None:
             await self.prepare(spec)
         return await lxc_access.open_files(self._files, self._host, spec, running, (command, fields))
@@ -411,11 +408,11 @@ class LxcDriver:
             task = spawn(self._reboot(running), name=f"reboot {running.spec.name}")
             self._rebooting[path] = running, task
         else:
-            spawn(self._tidy(running), name=f"after {running.spec.name}")
+            self._leaving[path] = spawn(self._tidy(running), name=f"after {running.spec.name}")
 
     async def _tidy(self, running: RunningContainer) -> None:
         """It ended without our doing: remove what its nics leave on the host, then tell."""
-        await self._leave(running.spec)
+        await self._leave_later(running.spec)
         if running.on_exit is not None:
             running.on_exit(ExitNotice(running.spec.name, running.spec.project, running.init.pid))
 
@@ -432,12 +429,16 @@ class LxcDriver:
             del self._rebooting[spec.instance_dir]
 
     async def _settled(self, spec: InstanceSpec) -> None:
-        """Wait for a reboot that is under way, and for what a stop in a hurry has left to do."""
+        """Wait for a reboot that is under way, and for the tidying up after its end."""
         rebooting = self._rebooting.get(spec.instance_dir)
         if rebooting is not None and rebooting[1] is not asyncio.current_task():
             await asyncio.wait([rebooting[1]])
         if spec.instance_dir in self._leaving:
             await asyncio.wait([self._leaving[spec.instance_dir]])
+
+    async def _living(self, spec: InstanceSpec) -> RunningContainer | None:
+        await self._settled(spec)
+        return self._find(spec)
 
     def _require(self, spec: InstanceSpec) -> RunningContainer:
         running = self._find(spec)

@@ -7,14 +7,15 @@ the network helper. Must never touch an interface that is not in the file.
 
 from __future__ import annotations
 
+import asyncio
 import hashlib
 import logging
 from collections.abc import Mapping
 from pathlib import Path
 from typing import Any, Final, Protocol
+from weakref import WeakValueDictionary
 
 from incus_actors.domain.networks.nic_filters import SHARED
-from incus_actors.domain.networks.nics import parse_rate
 from incus_actors.drivers.base import DriverError, InstanceSpec
 from incus_actors.drivers.lxc import device_notes, routed
 from incus_actors.drivers.lxc.config import (
@@ -27,7 +28,7 @@ from incus_actors.drivers.lxc.config import (
 )
 from incus_actors.drivers.networks import nft
 from incus_actors.drivers.networks.network_helper import NetworkHelper
-from incus_actors.drivers.networks.strangers import NA_STATION, no_neighbour, not_the_bridge
+from incus_actors.drivers.networks.nic_tables import OWNER, PROJECT, filters_of, nic_rules, rates_bytes, table_of
 from incus_actors.model.config_values import is_true
 from incus_actors.model.network_values import items, parse_address, parse_hwaddr, parse_network
 
@@ -35,7 +36,7 @@ log = logging.getLogger(__name__)
 
 Nic = Mapping[str, str]
 
-_PROJECT: Final = "project"  #: of a nic among strangers: for whom its connections count
+_UNFINISHED: Final = "unfinished"  #: in the file: it is being tuned, and may have what it had or what it is to get
 #: What can change without taking the nic out.
 _TUNED: Final = (
     "limits.ingress",
@@ -51,13 +52,14 @@ _TUNED: Final = (
     "ipv4.routes",
     "ipv6.routes",
     SHARED,
-    _PROJECT,
+    PROJECT,
+    _UNFINISHED,
 )
-_OWNER: Final = "owner"  #: whose the nic is, on its interface and in the names of its tables: anybody may choose a name
 _PLUGGED: Final = "plugged"  #: in the file: it came while the container ran, so liblxc does not know of it
 #: In the file, of an interface of the host: what it was like there.
 _WAS: Final = ("was.hwaddr", "was.mtu")
 _MADE: Final = ("nictype", "parent", "name", "hwaddr", "mtu", "vlan", "mode", "queue.tx.length", *routed.OPTIONS)
+_turns: Final[WeakValueDictionary[Path, asyncio.Lock]] = WeakValueDictionary()
 
 
 def nics_of(spec: InstanceSpec) -> dict[str, dict[str, str]]:
@@ -70,9 +72,9 @@ def nics_of(spec: InstanceSpec) -> dict[str, dict[str, str]]:
         nic = {key: device[key] for key in (*_MADE, *_TUNED) if device.get(key)}
         nic["name"] = inside_name(spec, name)
         nic["host_name"] = host_interface(spec, name)
-        nic[_OWNER] = hashlib.sha256(f"{spec.instance_dir}/{name}".encode()).hexdigest()[:20]
+        nic[OWNER] = hashlib.sha256(f"{spec.instance_dir}/{name}".encode()).hexdigest()[:20]
         if SHARED in nic:
-            nic[_PROJECT] = spec.project
+            nic[PROJECT] = spec.project
         hwaddr = device.get("hwaddr") or spec.config.get(f"volatile.{name}.hwaddr", "")
         if hwaddr:
             nic["hwaddr"] = hwaddr
@@ -118,13 +120,18 @@ def _file(spec: InstanceSpec) -> Path:
     return spec.instance_dir / "nics.json"
 
 
+def _turn(spec: InstanceSpec) -> asyncio.Lock:
+    """Return what is held while the nics of an instance change: its root ends or reboots it whenever he likes."""
+    return _turns.setdefault(spec.instance_dir, asyncio.Lock())
+
+
 def _made(nic: Nic) -> dict[str, str]:
     return {key: value for key, value in _asked(nic).items() if key not in _TUNED or key in routed.fixed(nic)}
 
 
 def _asked(nic: Nic) -> dict[str, str]:
     """Return a nic without what only we note."""
-    return {key: value for key, value in nic.items() if key not in (_PLUGGED, _OWNER, *_WAS)}
+    return {key: value for key, value in nic.items() if key not in (_PLUGGED, OWNER, *_WAS)}
 
 
 async def _as_it_was(helper: NetworkHelper, nic: Nic) -> dict[str, str]:
@@ -138,6 +145,12 @@ async def _as_it_was(helper: NetworkHelper, nic: Nic) -> dict[str, str]:
 async def prepare(helper: NetworkHelper, spec: InstanceSpec) -> None:
     """Before an instance starts: record its nics, make the pairs that a container gets one end of, or what a machine's nics
     end in. Raises DriverError."""
+    async with _turn(spec):
+        await _clear(helper, spec)  # after a reboot it may have other nics than those that are noted
+        await _prepare(helper, spec)
+
+
+async def _prepare(helper: NetworkHelper, spec: InstanceSpec) -> None:
     nics = nics_of(spec)
     note(spec, nics)
     for name, nic in nics.items():
@@ -199,7 +212,7 @@ class _OfContainer:
 
 async def load_filters(nic: Nic) -> None:
     """Have the filters of a nic in force before a running instance gets it. Raises DriverError."""
-    if _filters(nic):
+    if filters_of(nic):
         await nft.load(nic_rules(nic))
 
 
@@ -221,7 +234,11 @@ async def plug(helper: NetworkHelper, spec: InstanceSpec, pid: int, hands: Hands
 
     Raises DriverError; what was done until then is recorded.
     """
-    hands = hands or _OfContainer(helper, pid)
+    async with _turn(spec):
+        await _plug(helper, spec, hands or _OfContainer(helper, pid))
+
+
+async def _plug(helper: NetworkHelper, spec: InstanceSpec, hands: Hands) -> None:
     wanted, there = nics_of(spec), noted(spec)
     for name in [name for name, nic in there.items() if _made(wanted.get(name, {})) != _made(nic)]:
         await hands.take(name, there[name])  # first: until then it needs its filters
@@ -236,14 +253,25 @@ async def plug(helper: NetworkHelper, spec: InstanceSpec, pid: int, hands: Hands
             if name not in there:
                 was = await _as_it_was(helper, nic)
                 await _give(hands, name, nic)
-                before = there[name] = {**_made(nic), **was, _OWNER: nic[_OWNER], _PLUGGED: "1"}
+                before = there[name] = {**_made(nic), **was, OWNER: nic[OWNER], _PLUGGED: "1"}
                 note(spec, there)
-            nic = {**_asked(nic), **{key: before[key] for key in (_PLUGGED, _OWNER, *_WAS) if key in before}}
+            nic = {**_asked(nic), **{key: before[key] for key in (_PLUGGED, OWNER, *_WAS) if key in before}}
+            note(spec, {**there, name: _between(before, nic)})
             await _tune(helper, nic, before)
         except DriverError as error:
             raise DriverError(f'Failed to start device "{name}": {error}') from error
         there[name] = nic
         note(spec, there)
+
+
+def _between(old: Nic, new: Nic) -> Nic:
+    """Return what is noted of a nic before it is tuned: whoever comes after a failure or a kill removes all that it may have."""
+    routes = {
+        key: ",".join(dict.fromkeys([*items(old.get(key)), *items(new.get(key))]))
+        for key in ("ipv4.routes", "ipv6.routes")
+        if old.get(key)
+    }
+    return {**old, **new, **routes, _UNFINISHED: "1"}
 
 
 async def _give(hands: Hands, name: str, nic: Nic) -> None:
@@ -266,6 +294,13 @@ async def release(helper: NetworkHelper, spec: InstanceSpec, pid: int) -> None:
 
 async def ended(helper: NetworkHelper, spec: InstanceSpec) -> None:
     """The container is gone: remove what its nics leave on the host."""
+    async with _turn(spec):
+        if await _clear(helper, spec):
+            _file(spec).unlink(missing_ok=True)
+
+
+async def _clear(helper: NetworkHelper, spec: InstanceSpec) -> bool:
+    """Return whether nothing is left of the nics that are noted."""
     for name, nic in noted(spec).items():
         try:
             if nic.get("nictype") in PAIRED:
@@ -275,12 +310,12 @@ async def ended(helper: NetworkHelper, spec: InstanceSpec) -> None:
             await _untune(helper, nic)
         except DriverError as error:  # the next start, or the next look, tries again
             log.warning("%s: what nic %s leaves can't be removed: %s", spec.name, name, error)
-            return
-    _file(spec).unlink(missing_ok=True)
+            return False
+    return True
 
 
 def _mark(nic: Nic) -> str:
-    return f"incus-actors nic {nic.get(_OWNER, '')}"
+    return f"incus-actors nic {nic.get(OWNER, '')}"
 
 
 def _request(nic: Nic, pid: int) -> dict[str, Any]:
@@ -302,13 +337,6 @@ def _request(nic: Nic, pid: int) -> dict[str, Any]:
 
 
 # -- rates and filters ------------------------------------------------------------------------------------------------
-
-
-def rates_bytes(nic: Nic) -> tuple[int, int]:
-    """Return bytes per second (towards the instance, from it); 0: no limit."""
-    both = nic.get("limits.max", "")
-    ingress, egress = both or nic.get("limits.ingress"), both or nic.get("limits.egress")
-    return (parse_rate(ingress) // 8 if ingress else 0, parse_rate(egress) // 8 if egress else 0)
 
 
 def _tuned(nic: Nic) -> bool:
@@ -360,84 +388,3 @@ def _may_have_tables(nic: Nic) -> bool:
     return nic.get("nictype") in PAIRED and any(
         nic.get(key) for key in _TUNED if not key.endswith((".address", ".routes"))
     )
-
-
-def table_of(nic: Nic) -> str:
-    """Return the name of the tables of one nic."""
-    return f"{nft.PREFIX}_nic_{nic.get(_OWNER) or nic['host_name']}"
-
-
-def nic_rules(nic: Nic) -> str:
-    """Return what `nft -f` makes the tables of one nic of, whatever was there before."""
-    table, host_name = table_of(nic), nic["host_name"]
-    lines = [line for f in ("netdev", "bridge") for line in (f"table {f} {table} {{}}", f"delete table {f} {table}")]
-    device = f'device "{host_name}" priority 0;'
-    filters, (_, egress) = _filters(nic), rates_bytes(nic)
-    # A bridge learns who has sent these, and never shows them to its rules
-    first = ["ether daddr 01:80:c2:00:00:00-01:80:c2:00:00:0f drop"] if filters else []
-    if egress:
-        first.append(f"limit rate over {egress} bytes/second burst {max(egress // 10, 65536)} bytes drop")
-    chains = _chain("nic", f"type filter hook ingress {device}", first) if first else []
-    if nic.get("limits.priority"):
-        chains += _chain(
-            "egress", f"type filter hook egress {device}", [f"meta priority set 0:{int(nic['limits.priority'])}"]
-        )
-    lines += _table("netdev", table, chains)
-    if filters:
-        rules = [f'iifname "{host_name}" {rule}' for rule in filters]
-        lines += _table("bridge", table, _chain("nic", "type filter hook prerouting priority -300;", rules))
-    return "\n".join(lines) + "\n"
-
-
-def _table(family: str, table: str, chains: list[str]) -> list[str]:
-    return [f"table {family} {table} {{", *chains, "}"] if chains else []
-
-
-def _chain(name: str, hook: str, rules: list[str]) -> list[str]:
-    return [f" chain {name} {{", f"  {hook} policy accept;", *(f"  {rule}" for rule in rules), " }"]
-
-
-def _filters(nic: Nic) -> list[str]:
-    """Only frames and packets with the nic's own addresses may come from it."""
-    rules = not_the_bridge(nic[SHARED]) if nic.get(SHARED) else []
-    if _PROJECT in nic:
-        rules.append(nft.of_project(nic[_PROJECT]))
-    hwaddr = parse_hwaddr(nic["hwaddr"]) if nic.get("hwaddr") else ""
-    mac = is_true(nic.get("security.mac_filtering")) or SHARED in nic
-    four, six = is_true(nic.get("security.ipv4_filtering")), is_true(nic.get("security.ipv6_filtering"))
-    if hwaddr and (mac or four or six):
-        rules += [
-            f"ether saddr != {hwaddr} drop",
-            f"ether type arp arp saddr ether != {hwaddr} drop",
-            f"icmpv6 type nd-neighbor-advert {NA_STATION} != 0x{hwaddr.replace(':', '')} drop",
-        ]
-    if hwaddr and nic.get(SHARED):
-        rules += no_neighbour(hwaddr, nic[SHARED])
-    if four:
-        rules += _only(nic, 4)
-    if six:
-        rules += ["icmpv6 type nd-router-advert drop", *_only(nic, 6)]
-    if four or six or SHARED in nic:
-        # Also what has the tag of no VLAN: it is taken like any other frame, and no rule sees what is in it
-        rules.append("ether type != { arp, ip, ip6 } drop")
-    return rules
-
-
-def _only(nic: Nic, version: int) -> list[str]:
-    """Let through what comes from the nic's address and what is behind it; everything is dropped if it has none."""
-    address, family = nic.get(f"ipv{version}.address", "none"), "ip" if version == 4 else "ip6"
-    if address == "none":
-        return [f"ether type {kind} drop" for kind in (("arp", "ip") if version == 4 else ("ip6",))]
-    found = parse_address(address)
-    own = ", ".join([str(found), *(str(parse_network(route)) for route in items(nic.get(f"ipv{version}.routes")))])
-    if version == 6:
-        target = f"@th,64,10 != 0x3fa {nft.NA_TARGET} != {hex(int(found))}"  # 0x3fa: fe80::/10
-        return [
-            f"icmpv6 type nd-neighbor-advert {target} drop",
-            f"ether type ip6 ip6 saddr != {{ {own}, ::, fe80::/10 }} drop",
-        ]
-    return [
-        f"ether type arp arp saddr ip != {{ {own}, 0.0.0.0 }} drop",
-        "ip saddr 0.0.0.0 ip daddr 255.255.255.255 udp dport 67 accept",
-        f"ether type ip {family} saddr != {{ {own} }} drop",
-    ]

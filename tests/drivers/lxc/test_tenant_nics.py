@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import json
 import subprocess
 
@@ -9,6 +10,9 @@ import pytest
 from drivers_kit import Machine
 from msgspec.structs import replace
 from netns_kit import ip, namespace, needs_network
+
+from incus_actors.drivers.base import DriverError, ExecRequest
+from incus_actors.drivers.networks.network_helper import NetworkHelper
 
 pytestmark = [pytest.mark.real, needs_network]
 
@@ -32,3 +36,46 @@ async def test_no_interface_of_his_comes_to_the_host(lxc_machine: Machine) -> No
         inside("link", "add", "eth0", "index", str(given["ifindex"]), "type", "ifb")
         await lxc_machine.driver.stop(spec, force=True)
         assert [link["ifname"] for link in json.loads(ip("-j", "link"))] == ["lo", "br0"]
+
+
+async def test_he_ends_his_container_while_its_nics_change(
+    lxc_machine: Machine, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """A route stayed on the host for good; and what was changed during a reboot passed him by."""
+    driver, call = lxc_machine.driver, NetworkHelper.call
+    with namespace():
+        ip("link", "add", "br0", "up", "type", "bridge")
+        nic = {"type": "nic", "nictype": "bridged", "parent": "br0", "name": "eth0"}
+        spec = replace(await lxc_machine.create("g1-raced"), devices={"eth0": nic})
+        routed = replace(spec, devices={"eth0": {**nic, "ipv4.routes": "192.0.2.8/32"}})
+        lxc_machine.specs[:] = [spec]
+        await driver.start(spec)
+
+        async def fails_late(self: NetworkHelper, name: str, request: dict) -> object:
+            answer = await call(self, name, request)
+            if name == "nic_tune" and request["routes"]:
+                raise DriverError("its end has gone")
+            return answer
+
+        with monkeypatch.context() as patch:
+            patch.setattr(NetworkHelper, "call", fails_late)
+            with pytest.raises(DriverError):
+                await driver.update_devices(routed)
+        await driver.update_devices(spec)
+        assert ip("route") == ""
+
+        await driver.update_devices(routed)
+        rebooting = asyncio.Event()
+
+        async def tells(self: NetworkHelper, name: str, request: dict) -> object:
+            rebooting.set()
+            return await call(self, name, request)
+
+        monkeypatch.setattr(NetworkHelper, "call", tells)
+        session = await driver.exec(routed, ExecRequest(("/sbin/reboot", "-f"), {}))
+        await rebooting.wait()
+        await driver.update_devices(replace(spec, devices={}))
+        await session.close()
+        assert list((await driver.state(spec)).network or {}) == ["lo"]
+        assert ip("route") == ""
+        await driver.stop(spec, force=True)

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+from collections.abc import Callable
 from types import SimpleNamespace
 from typing import Any, cast
 
@@ -59,6 +60,7 @@ class MemoryNetworks:
         self.calls: list[str] = []
         self.helper = SimpleNamespace(warm_up=self._warm_up)
         self.warm = 0
+        self.lose_tables: Callable[[], None] = lambda: None
 
     async def _warm_up(self) -> None:
         self.warm += 1
@@ -86,6 +88,17 @@ class MemoryNetworks:
     async def made(self) -> set[str]:
         self.calls.append("look")
         return set(self.there)
+
+    def watch_tables(self, lost: Callable[[], None]) -> Callable[[], None]:
+        self.lose_tables = lost
+        return lambda: None
+
+    async def restore_nics(self) -> list[str]:
+        return []
+
+    async def restore_tables(self, specs: list[NetworkSpec]) -> list[str]:
+        self.calls += [f"restore {spec.name}" for spec in specs]
+        return list(self.broken.values())
 
     def process(self, name: str) -> MemoryProcess:
         return self.processes.setdefault(name, MemoryProcess())

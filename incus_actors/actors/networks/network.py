@@ -8,6 +8,7 @@ waits for a read barrier.
 from __future__ import annotations
 
 import asyncio
+import contextlib
 import logging
 import sqlite3
 from collections.abc import Callable, Coroutine
@@ -53,6 +54,7 @@ Report = Callable[[dict[str, str]], Coroutine[Any, Any, None]]
 
 #: Those that are here, or are to be.
 _STAYING = frozenset({Phase.CREATED, Phase.CREATING, Phase.ERRORED})
+_FIREWALL: Final = "the firewall"  #: among the problems; no network can be called so
 _TOPICS = frozenset({"networks", "instances", "profiles", "projects"})
 
 
@@ -77,6 +79,9 @@ class NetworkActor(Actor):
         self._checked: set[int] = set()  #: instances whose first start has found their addresses free
         self._reported: dict[str, str] | None = None
         self._unsubscribe: Callable[[], None] | None = None
+        self._unwatch: Callable[[], None] | None = None
+        self._lost = asyncio.Event()  #: tables of the firewall may be gone
+        self._unrestored: dict[str, str] = {}  #: as `_problems`, of those that can't be brought back
 
     async def started(self) -> None:
         """Look at what is here; the work begins beside the mailbox."""
@@ -84,11 +89,16 @@ class NetworkActor(Actor):
         self._wake.set()
         self.context.run(self._follow(), name="networks: follow the rows")
         self.context.run(self._become_certain(), name="networks: read barrier")
+        if self._driver.availability().available:
+            self._unwatch = self._driver.watch_tables(self._lost.set)
+            self.context.run(self._keep_tables(), name="networks: tables that others remove")
 
     async def stopped(self, reason: str) -> None:
         """Follow no more; networks go on."""
         if self._unsubscribe is not None:
             self._unsubscribe()
+        if self._unwatch is not None:
+            self._unwatch()
         await self._driver.close()
 
     def _applied(self, _index: int, topics: frozenset[str]) -> None:
@@ -133,6 +143,23 @@ class NetworkActor(Actor):
             except TimeoutError:
                 self._wake.set()
             again_s = min(AGAIN_MAX_S, again_s * 2)
+
+    async def _keep_tables(self) -> None:
+        """A reload of the host's firewall removes all tables: tenants would be without filters, networks without their lists."""
+        problems = await self._driver.restore_nics()
+        while True:
+            told = {_FIREWALL: f"tables can't be made again: {'; '.join(problems)}"} if problems else {}
+            if told != self._unrestored:
+                self._unrestored = told
+                self._wake.set()
+            with contextlib.suppress(TimeoutError):
+                await asyncio.wait_for(self._lost.wait(), AGAIN_MAX_S if problems else None)
+            async with self._working:
+                self._lost.clear()
+                try:
+                    problems = await self._driver.restore_tables(list(self._done.values()))
+                except (DriverError, OSError) as error:
+                    problems = [str(error)]
 
     async def _become_certain(self) -> None:
         await self._host.certain()
@@ -382,12 +409,12 @@ class NetworkActor(Actor):
 
     def _wake_to_tell(self) -> None:
         """What was asked of us may have ended a problem."""
-        if {**self._odd, **self._problems} != self._reported:
+        if {**self._odd, **self._problems, **self._unrestored} != self._reported:
             self._wake.set()
 
     async def _tell_problems(self) -> None:
         """Only on a certain state: whether there is a warning to resolve is read from it."""
-        told = {**self._odd, **self._problems}  # they may be others when the answer comes
+        told = {**self._odd, **self._problems, **self._unrestored}  # they may be others when the answer comes
         if told == self._reported or not self._certain:
             return
         try:

@@ -15,7 +15,7 @@ import logging
 import os
 import shutil
 import socket
-from collections.abc import Mapping
+from collections.abc import Callable, Iterable, Mapping
 from pathlib import Path
 from typing import Any, Final
 
@@ -33,7 +33,7 @@ from incus_actors.model.config_values import is_true
 from incus_actors.model.network_values import Network, address_of, items, subnet_of
 
 with lazy.imports():
-    from incus_actors.drivers.networks import dnsmasq, links
+    from incus_actors.drivers.networks import dnsmasq, links, lost_tables
     from incus_actors.drivers.networks.dnsmasq import Dnsmasq, Lease
 
 log = logging.getLogger(__name__)
@@ -62,6 +62,7 @@ class NetworkDriver:
 
     def __init__(self, directory: Path, helper: NetworkHelper | None = None) -> None:
         self._directory = directory / "networks"
+        self._instances = directory / "instances"
         self.digest = hashlib.sha256(str(directory.resolve()).encode()).hexdigest()[:10]
         self.mark = f"incus-actors {self.digest}"
         self.helper = NetworkHelper() if helper is None else helper
@@ -135,9 +136,7 @@ class NetworkDriver:
         }
         answer = await self.helper.call("bridge_up", request)
         try:
-            table = nft.table_name(self.digest, spec.name)
-            await nft.apply(directory / "nft.rules", nft.ruleset(table, spec.name, config, spec.leads, spec.acls))
-            await self._watch_tenants(spec)
+            await self._load_tables(spec)
         except BaseException:
             if answer["created"]:
                 await self.helper.call("bridge_down", self._down(spec.name, external))
@@ -145,6 +144,11 @@ class NetworkDriver:
             raise
         _write_state(directory, {"type": spec.type, "external": external, "fixed_hwaddr": fixed})
         return [str(problem) for problem in answer["problems"]]
+
+    async def _load_tables(self, spec: NetworkSpec) -> None:
+        rules = nft.ruleset(nft.table_name(self.digest, spec.name), spec.name, spec.config, spec.leads, spec.acls)
+        await nft.apply(self.directory_of(spec.name) / "nft.rules", rules)
+        await self._watch_tenants(spec)
 
     async def _watch_tenants(self, spec: NetworkSpec) -> None:
         leases = [(lease.address, lease.hwaddr) for lease in self.leases(spec.name) if lease.hwaddr]
@@ -203,6 +207,41 @@ class NetworkDriver:
         """Return the names of all networks that have left anything on this machine."""
         found = {path.name for path in self._directory.iterdir()} if self._directory.is_dir() else set()
         return found | set(await nft.tables_of(self.digest))
+
+    # -- tables that others remove ------------------------------------------------------------------------------------
+
+    def watch_tables(self, lost: Callable[[], None]) -> Callable[[], None]:
+        """Call `lost` whenever a table may have been removed by somebody else; return how to end that."""
+        try:
+            return nft.watch(lost)
+        except OSError as error:
+            level = logging.WARNING if os.geteuid() == 0 else logging.DEBUG  # others have no tables
+            log.log(level, "tables of nftables won't come back if somebody removes them: %s", error)
+            return lambda: None
+
+    async def restore_nics(self) -> list[str]:
+        """Give the nics of running instances the rules that this release has for them, whatever has happened to them while no daemon was
+        there; return what has failed."""
+        files = await asyncio.to_thread(self._notes, "nics.json")
+        return await lost_tables.restore(files, ()) if files else []
+
+    async def restore_tables(self, specs: Iterable[NetworkSpec]) -> list[str]:
+        """Bring back the tables that these networks and the instances have lost; return what has failed. Raises DriverError."""
+        there, problems = await nft.tables(), []
+        for spec in specs:
+            table = nft.table_name(self.digest, spec.name)
+            wanted = {f"inet {table}", f"inet {nft.connections_table(table)}", f"bridge {table}"}
+            if spec.type == "bridge" and not {*wanted, f"bridge {nft.stations_table(table)}"} <= there:
+                log.warning("network %s has lost tables of nftables: they are made again", spec.name)
+                try:
+                    await self._load_tables(spec)
+                except (DriverError, OSError) as error:
+                    problems.append(f"{spec.name}: {error}")
+        files = await asyncio.to_thread(self._notes, "nics.json", "nat.nft")
+        return problems + (await lost_tables.restore(files, there) if files else [])
+
+    def _notes(self, *names: str) -> list[Path]:
+        return [path for name in names for path in self._instances.glob(f"*/{name}")]
 
     # -- DHCP and DNS -------------------------------------------------------------------------------------------------
 

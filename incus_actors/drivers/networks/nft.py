@@ -6,10 +6,15 @@ never touch another table.
 
 from __future__ import annotations
 
+import asyncio
+import errno
 import re
+import socket
+import struct
 import tempfile
 import zlib
-from collections.abc import Iterable, Mapping, Sequence
+from collections import Counter
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from pathlib import Path
 from typing import Final
 
@@ -20,6 +25,7 @@ from incus_actors.drivers.base import DriverError
 from incus_actors.drivers.commands import CommandError, run
 from incus_actors.model.config_values import is_true
 from incus_actors.model.network_values import Address, Network, address_of, parse_address, subnet_of
+from incus_actors.tasks import among
 
 with lazy.imports():
     from incus_actors.drivers.networks.acls import filter_rules
@@ -35,6 +41,10 @@ _CONNECTIONS_MAX: Final = Path("/proc/sys/net/netfilter/nf_conntrack_max")
 
 #: Where a neighbour advertisement says whose address it is about, whatever headers are before it.
 NA_TARGET: Final = "@th,64,128"
+
+_NETLINK_NETFILTER, _GROUP_NFTABLES = 12, 1 << 6
+_NEW_TABLE, _DELETE_TABLE, _NEW_GENERATION = 0xA00, 0xA02, 0xA0F
+_removing: Final = Counter[str]()  #: tables that we are removing ourselves
 
 _SECONDS: Final = {"s": 1, "m": 60, "h": 3600, "d": 86400, "w": 604800}
 
@@ -248,11 +258,16 @@ def _filtered(network: str, config: Mapping[str, str], acls: Iterable[Acl]) -> l
     incoming = _services(network, [4, 6], "i", "dport", _ICMP6_IN)
     outgoing = [rule for rule in _services(network, [4, 6], "o", "sport", _ICMP6_OUT) if " 53 " not in rule]
     leaving, coming = f'iifname "{network}" jump acl', f'oifname "{network}" jump acl'
+    # The host takes what comes from a bridge at any of its addresses, and others listen on these ports at theirs
+    own = [str(one) for one in _addresses(config)]
+    four = ", ".join([*(one for one in own if ":" not in one), "255.255.255.255"])
+    six = ", ".join([*(one for one in own if ":" in one), "fe80::/10", "ff02::/16"])
+    elsewhere = [f'iifname "{network}" {where} jump acl' for where in (f"ip daddr != {{ {four} }}", f"ip6 daddr != {{ {six} }}")]
     return [
         " chain acl {",
         *(f"  {rule}" for rule in filter_rules(network, acls, config)),
         " }",
-        *chain("acl_in", "filter", "input", 0, [*incoming, leaving]),
+        *chain("acl_in", "filter", "input", 0, [*elsewhere, *incoming, leaving]),
         *chain("acl_out", "filter", "output", 0, [*outgoing, coming]),
         *chain("acl_forward", "filter", "forward", 0, [leaving, coming]),
     ]
@@ -307,7 +322,8 @@ async def load(text: str) -> None:
 async def remove(family: str, table: str) -> None:
     """Remove a table; nothing happens if there is none. Raises DriverError."""
     if f"{family} {table}" in await tables():
-        await run("nft", "delete", "table", family, table)
+        with among(_removing, table):
+            await run("nft", "delete", "table", family, table)
 
 
 async def tables() -> frozenset[str]:
@@ -324,3 +340,53 @@ async def tables_of(digest: str) -> list[str]:
         return sorted({name.partition("/")[0] for name in ours})
     except DriverError:
         return []
+
+
+def watch(lost: Callable[[], None]) -> Callable[[], None]:
+    """Call `lost` whenever somebody else may have removed a table of ours, as `nft flush ruleset` does; return how to end that. The kernel
+    says it, so nothing is done meanwhile. Raises OSError."""
+    kernel = socket.socket(socket.AF_NETLINK, socket.SOCK_RAW | socket.SOCK_NONBLOCK, _NETLINK_NETFILTER)
+    loop = asyncio.get_running_loop()
+    changes: dict[bytes, tuple[int, int]] = {}
+
+    def hear() -> None:
+        while True:
+            try:
+                if _is_loss(kernel.recv(1 << 16), changes):
+                    lost()
+            except BlockingIOError:
+                return
+            except OSError as error:
+                if error.errno != errno.ENOBUFS:
+                    raise
+                changes.clear()
+                lost()  # more has happened than the socket holds
+
+    def end() -> None:
+        loop.remove_reader(kernel)
+        kernel.close()
+
+    try:
+        kernel.bind((0, _GROUP_NFTABLES))
+    except OSError:
+        kernel.close()
+        raise
+    loop.add_reader(kernel, hear)
+    return end
+
+
+def _is_loss(messages: bytes, changes: dict[bytes, tuple[int, int]]) -> bool:
+    """Return whether a transaction ends here that has left us without a table. `changes`: the first and the last that it has done to each."""
+    found, at = False, 0
+    while at < len(messages):
+        length, kind = struct.unpack_from("=IH", messages, at)
+        if kind in (_NEW_TABLE, _DELETE_TABLE):  # its family, then its name as the first attribute
+            name = messages[at + 24 : at + length].partition(b"\0")[0]
+            if name.startswith(PREFIX.encode()) and name.decode(errors="replace") not in _removing:
+                key = messages[at + 16 : at + 17] + name
+                changes[key] = changes.get(key, (kind,))[0], kind
+        elif kind == _NEW_GENERATION:
+            found |= (_DELETE_TABLE, _DELETE_TABLE) in changes.values()
+            changes.clear()
+        at += (length + 3) & ~3
+    return found

@@ -261,3 +261,15 @@ async def test_questions_are_answered_while_work_goes_on(kit):
     assert await kit.actors.ref(NETWORKS_PATH).ask(CollectLeases("br0"), deadline_s=1) == []
     hold.set()
     await until(lambda: row(kit).members == {1: 1})
+
+
+async def test_tables_that_others_remove_come_back_or_are_a_warning(kit):
+    await add(kit)
+    kit.machine.broken["br0"] = "nft says no"
+    kit.machine.lose_tables()
+    await until(lambda: kit.services.warnings.list())
+    assert "restore br0" in kit.machine.calls
+    assert kit.services.warnings.list()[0].last_message.endswith("nft says no")
+    kit.machine.broken.clear()
+    kit.machine.lose_tables()
+    await until(lambda: kit.services.warnings.list()[0].status == "resolved")

@@ -5,11 +5,13 @@ from __future__ import annotations
 import json
 import os
 import re
+import socket
+import sys
 from pathlib import Path
 
 import pytest
 from msgspec.structs import replace
-from netns_kit import ip, needs_network, station
+from netns_kit import inside, ip, needs_network, station
 
 from incus_actors.domain.networks.acls import Acl
 from incus_actors.domain.networks.forwards import leads
@@ -190,3 +192,17 @@ async def test_firewall_that_can_not_be_loaded_takes_the_bridge_back(driver):
 async def test_the_helper_outlives_a_nic_that_its_container_has_put_away(driver):
     with pytest.raises(DriverError, match="renamed or removed in the instance"):
         await driver.helper.call("nic_address", {"pid": os.getpid(), "name": "gone", "families": []})
+
+
+@pytest.mark.parametrize("port", [53, 67])
+async def test_lists_let_dns_and_dhcp_through_to_the_bridge_alone(driver, port):
+    await driver.ensure(replace(spec(), acls=(Acl([], []),)))
+    ip("addr", "add", "192.0.2.1/32", "dev", "lo")
+    with station("br0") as guest, socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as server:
+        server.bind(("", port))
+        server.settimeout(30)
+        ip("-n", guest, "addr", "add", "10.99.1.5/24", "dev", "eth0")
+        ip("-n", guest, "route", "add", "default", "via", "10.99.1.1")
+        sends = f"for to in '192.0.2.1', '10.99.1.1': socket.socket(2, 2).sendto(to.encode(), (to, {port}))"
+        assert inside(guest, sys.executable, "-c", f"import socket\n{sends}").returncode == 0
+        assert server.recv(20) == b"10.99.1.1"

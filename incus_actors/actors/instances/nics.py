@@ -31,7 +31,7 @@ from incus_actors.domain.networks.nics import (
 from incus_actors.domain.project_rules import restricted
 from incus_actors.drivers.base import DriverError, NetworkInterface, RunStatus
 from incus_actors.drivers.lxc.config import nic_parent
-from incus_actors.drivers.lxc.nics import nics_of
+from incus_actors.drivers.lxc.nics import nics_of, noted
 from incus_actors.drivers.networks import announcements
 from incus_actors.drivers.networks.dnsmasq import Lease
 from incus_actors.errors import ApiError, BadRequestError, UnavailableError
@@ -162,7 +162,26 @@ def _namesakes(host: Host, record: InstanceRecord) -> list[dict[str, dict[str, s
     """Return the devices of those instances of this member that run, or begin to, under the same name."""
     same = [other for other in queries.called(host.database(), record.name, host.member_id()) if other.id != record.id]
     running = (RunStatus.RUNNING, RunStatus.FROZEN)
-    return [other.expanded_devices for other in same if other.id in host.starting or host.status(other) in running]
+    found = [other for other in same if other.id in host.starting or host.status(other) in running]
+    found += [host.plugging[other.id] for other in same if other.id in host.plugging]
+    return [other.expanded_devices for other in found]
+
+
+@contextmanager
+def plugging(host: Host, before: InstanceRecord, after: InstanceRecord) -> Iterator[None]:
+    """Have the name of a running instance to itself on the bridges that it comes to, until its rows say so. Raises BadRequestError if
+    another has it."""
+    if _nics(after) and host.status(before) is not RunStatus.STOPPED:
+        # Not by its rows: they have what a profile wants for it, also if that was refused
+        on = {nic.get("parent") for nic in noted(host.status_spec(before)).values()}
+        new = {name: nic for name, nic in _nics(after).items() if (nic.get("network") or nic.get("parent")) not in on}
+        _check_plugged(host, after, new)
+        if new or _nics(before) != _nics(after):
+            host.plugging[after.id] = after
+    try:
+        yield
+    finally:
+        host.plugging.pop(after.id, None)
 
 
 async def check_change(host: Host, before: InstanceRecord, after: InstanceRecord) -> tuple[Guard, ...]:

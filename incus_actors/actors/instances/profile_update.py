@@ -105,7 +105,8 @@ class ProfileUpdate:
         """Go from one to the other, or stay. Raises ApiError."""
         await check(self._host, before, after)
         try:
-            await self._apply(after)
+            with nics.plugging(self._host, before, after):
+                await self._apply(after)
         except ApiError:
             try:
                 await self._apply(before)

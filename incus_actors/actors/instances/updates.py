@@ -26,7 +26,7 @@ from incus_actors.domain.project_limits import larger
 from incus_actors.drivers.base import DriverError, RunStatus
 from incus_actors.drivers.storage.sizes import own_size
 from incus_actors.errors import ApiError, BadRequestError, MemberError, NotFoundError
-from incus_actors.model.transaction import Transaction, joined
+from incus_actors.model.transaction import Guard, Transaction, joined
 from incus_actors.state.queries import instances as queries
 from incus_actors.state.queries import plans, projects
 from incus_actors.state.queries.instances import InstanceRecord
@@ -73,6 +73,17 @@ class Updates:
         if before.stateful:
             check_state_kept(before.name, before.expanded_devices, devices)
         free = await nics.check_change(self._host, before, after)
+        with nics.plugging(self._host, before, self.profiles.wanted(after)):
+            await self._apply(before, after, message, change, free)
+
+    async def _apply(
+        self,
+        before: InstanceRecord,
+        after: InstanceRecord,
+        message: Update,
+        change: transactions.InstanceChange,
+        free: tuple[Guard, ...],
+    ) -> None:
         running = self._host.status(before) in (RunStatus.RUNNING, RunStatus.FROZEN)
         first = self._not_raised(before, after) if running else after
         if running:

@@ -12,6 +12,7 @@ import contextlib
 import logging
 import sqlite3
 from collections.abc import Callable, Coroutine
+from functools import partial
 from typing import Any, Final
 
 from msgspec.structs import replace
@@ -40,6 +41,7 @@ with lazy.imports():
     from incus_actors.actors.networks.dnsmasq import DnsmasqActor
     from incus_actors.actors.networks.specs import network_spec, nics_on
     from incus_actors.domain.networks.networks import check_interfaces
+    from incus_actors.drivers.lxc.nics import noted
     from incus_actors.drivers.networks.links import look
 
 _log = logging.getLogger(__name__)
@@ -185,7 +187,7 @@ class NetworkActor(Actor):
             for portion in instance_queries.with_nics(snapshot, self._host.member_id()):
                 found += filter(self._has_its_addresses, portion)
                 await let_others()
-        return found
+        return [self._host.plugging.get(record.id, record) for record in found]
 
     def _has_its_addresses(self, record: InstanceRecord) -> bool:
         """A tenant's new instance may name a neighbour's addresses: only its first start asks, so DHCP knows nothing of it until then."""
@@ -201,10 +203,15 @@ class NetworkActor(Actor):
         forwards = forward_queries.forwards(self._host.database(), row.id, own)
         named = acl_queries.acls(self._host.database()) if row.config.get(KEY) else []
         acls = {acl.name: acl.rules for acl in named}
-        return network_spec(row, own, instances, forwards, acls, cluster_id, self._odd, self._runs)
+        return network_spec(row, own, instances, forwards, acls, cluster_id, self._odd, partial(self._claim, row.name))
 
-    def _runs(self, record: InstanceRecord) -> bool:
-        return record.id in self._host.starting or self._host.status(record) is not RunStatus.STOPPED
+    def _claim(self, network: str, record: InstanceRecord) -> int:
+        """Return 2 for an instance that is on a bridge or comes there now, 1 if it runs without the nic that a profile has for it, else 0."""
+        if record.id in self._host.starting or record.id in self._host.plugging:
+            return 2
+        if self._host.status(record) is RunStatus.STOPPED:
+            return 0
+        return 1 + any(nic.get("parent") == network for nic in noted(self._host.status_spec(record)).values())
 
     async def _converge(self) -> None:
         """Raises UnavailableError when a result can't be written down; the rest is noted as a problem."""

@@ -7,7 +7,7 @@ Owns no state; called by NetworkActor. Must only read.
 from __future__ import annotations
 
 import re
-from collections.abc import Callable, Iterable, Mapping, MutableMapping
+from collections.abc import Callable, Iterable, Mapping, MutableMapping, Sequence
 
 from incus_actors.domain.networks.acls import Acl, names_of
 from incus_actors.domain.networks.forwards import leads
@@ -21,6 +21,8 @@ from incus_actors.state.queries.forwards import ForwardRow
 from incus_actors.state.queries.instances import InstanceRecord
 from incus_actors.state.queries.networks import NetworkRow
 
+Claim = Callable[[InstanceRecord], int]
+
 _UNSAFE = re.compile(r"[^A-Za-z0-9_.-]")
 _FILE_MAX = 200  #: characters in the name of a file of dnsmasq's hosts
 
@@ -33,10 +35,10 @@ def network_spec(
     acls: Mapping[str, Acl],
     cluster_id: str,
     odd: MutableMapping[str, str],
-    runs: Callable[[InstanceRecord], bool] = lambda _record: False,
+    claim: Claim = lambda _record: 0,
 ) -> NetworkSpec:
     """Return what one network shall be here. `instances` and `forwards`: those of this member; `acls`: by name; `odd` gets what can't be read of
-    instances, by their name; `runs`: whether one runs or begins to. Raises ValueError for a network that can't be read itself."""
+    instances, by their name; `claim`: who has the higher one gets a name or a MAC address. Raises ValueError for a network that can't be read itself."""
     config = row.config_on(member_id)
     led = tuple(lead for one in forwards for lead in leads(one.listen_address, one.config, one.ports))
     return NetworkSpec(
@@ -44,24 +46,31 @@ def network_spec(
         type=row.type,
         config=config,
         hwaddr=bridge_hwaddr(cluster_id, row.name),
-        hosts=_hosts(row.name, config, _without_twins(row.name, instances, runs), odd) if row.type == "bridge" else {},
+        hosts=_hosts(row.name, config, _without_twins(row.name, instances, claim), odd, claim) if row.type == "bridge" else {},
         leads=led,
         acls=tuple(acls[name] for name in names_of(config)),
         hairpin=_host_ends(row.name, instances) if led else (),
     )
 
 
-def _without_twins(
-    network: str, instances: Iterable[InstanceRecord], runs: Callable[[InstanceRecord], bool]
-) -> list[InstanceRecord]:
-    """Leave out stopped ones whose MAC address one has that runs: it would be given their name, and that may be a neighbour's."""
-    everybody, having = list(instances), dict[str, list[InstanceRecord]]()
-    for record in everybody:
-        for _, _, hwaddr in nics_on(network, record):
-            having.setdefault(hwaddr, []).append(record)
-    shared = (twins for twins in having.values() if len(twins) > 1 and any(map(runs, twins)))
-    stopped = {one.id for twins in shared for one in twins if not runs(one)}
-    return [record for record in everybody if record.id not in stopped]
+def _without_twins(network: str, instances: Iterable[InstanceRecord], claim: Claim) -> list[InstanceRecord]:
+    """Leave out those whose MAC address one with a better claim has: he would be given their name, and that may be a neighbour's."""
+    everybody = list(instances)
+    yielding = _yielding(((hwaddr, one) for one in everybody for _, _, hwaddr in nics_on(network, one)), claim)
+    return [record for record in everybody if record.id not in yielding]
+
+
+def _yielding(wishes: Iterable[tuple[str, InstanceRecord]], claim: Claim) -> set[int]:
+    """Return the ids of those who want what somebody with a better claim wants, too."""
+    wanting = dict[str, list[InstanceRecord]]()
+    for what, record in wishes:
+        wanting.setdefault(what, []).append(record)
+    found = set()
+    for rivals in (rivals for rivals in wanting.values() if len(rivals) > 1):
+        claims = {one.id: claim(one) for one in rivals}
+        best = max(claims.values())
+        found |= {one for one, own in claims.items() if own < best}
+    return found
 
 
 def _host_ends(network: str, instances: Iterable[InstanceRecord]) -> tuple[str, ...]:
@@ -85,9 +94,11 @@ def nics_on(network: str, record: InstanceRecord) -> list[tuple[str, Mapping[str
 
 
 def _hosts(
-    network: str, config: Mapping[str, str], instances: Iterable[InstanceRecord], odd: MutableMapping[str, str]
+    network: str, config: Mapping[str, str], instances: Sequence[InstanceRecord], odd: MutableMapping[str, str], claim: Claim = lambda _record: 0
 ) -> dict[str, str]:
     hosts = {}
+    # A lease outlives the run of its instance, and dnsmasq gives it the name of its line, whoever has had that
+    nameless = _yielding(((one.name.lower(), one) for one in instances if nics_on(network, one)), claim)
     bridge = {network: NetworkFacts(network, "bridge", config)}
     for record in instances:
         for device, given_options, hwaddr in nics_on(network, record):
@@ -98,7 +109,7 @@ def _hosts(
                 options = filled(device, given_options, bridge, record.config)
                 addresses = [options.get(key, "") for key in ("ipv4.address", "ipv6.address")]
                 given = [address for address in addresses if address and address != "none"]
-                hosts[_UNSAFE.sub("-", name)] = host_line(hwaddr, given, record.name, config)
+                hosts[_UNSAFE.sub("-", name)] = host_line(hwaddr, given, None if record.id in nameless else record.name, config)
             except UNREADABLE as error:
                 odd[f"{record.project}/{record.name}"] = f'device "{device}": {error}'
     return hosts

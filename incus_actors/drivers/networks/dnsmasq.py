@@ -155,14 +155,15 @@ def _user() -> list[str]:
     return ["--user=nobody", f"--group={grp.getgrgid(entry.pw_gid).gr_name}"]
 
 
-def host_line(hwaddr: str, addresses: Sequence[str], name: str, config: Config) -> str:
-    """Return dnsmasq's line for one nic: what its addresses are, and its name where names are managed.
+def host_line(hwaddr: str, addresses: Sequence[str], name: str | None, config: Config) -> str:
+    """Return dnsmasq's line for one nic: what its addresses are, and its name where names are managed (None: another has it, and this nic
+    is not on the bridge).
 
     All of it is written anew from what it means: a line of a tenant's could answer for others. Raises ValueError.
     """
     found = [parse_address(address) for address in addresses]
     parts = [parse_hwaddr(hwaddr), *(f"[{one}]" if one.version == 6 else str(one) for one in found)]
-    if (config.get("dns.mode") or "managed") == "managed":
+    if name is not None and (config.get("dns.mode") or "managed") == "managed":
         if hostname_problem(name):
             raise ValueError(f"{name!r} is no host name")
         # Without a name its client could choose any, a neighbour's too

@@ -104,6 +104,34 @@ async def test_neither_capitals_nor_a_late_nic_take_a_name_in_dns(nics_machine):
         await machine.instances.life.patch("default", "WEB", InstancePatch(devices=devices))
 
 
+async def test_a_nic_that_is_being_plugged_in_has_its_name_already(nics_machine):
+    machine, devices = nics_machine, {"eth0": {"type": "nic", "network": "b1"}}
+    await machine.create("web", devices=devices)
+    await machine.create("WEB", start=True)
+    go_on = machine.driver.hold["update_devices"] = asyncio.Event()
+    plugging = spawn(machine.instances.life.patch("default", "WEB", InstancePatch(devices=devices)), name="plug")
+    await until(lambda: machine.driver.calls[-1] == "update_devices WEB")
+    with pytest.raises(BadRequestError, match='DNS name "web" already used'):
+        await (await actor(machine, "web")).ask(Start(), deadline_s=5)
+    go_on.set()
+    await plugging
+
+
+async def test_a_nic_that_a_profile_could_not_give_is_not_given_as_the_instances_own(nics_machine):
+    machine, nic = nics_machine, {"type": "nic", "network": "b1"}
+    await machine.create("web", start=True, devices={"eth0": nic})
+    await machine.create("WEB", start=True)
+    await machine.execute(
+        "INSERT INTO profiles_devices (id, profile_id, name, type) VALUES (77, 1, 'eth0', 1)", topic="profiles"
+    )
+    await machine.execute(
+        "INSERT INTO profiles_devices_config (profile_device_id, key, value) VALUES (77, 'network', 'b1')",
+        topic="profiles",
+    )
+    with pytest.raises(ApiError, match='DNS name "WEB" already used'):
+        await machine.instances.life.patch("default", "WEB", InstancePatch(devices={"eth0": {**nic, "name": "e"}}))
+
+
 async def test_a_refreshed_copy_does_not_run_beside_the_one_whose_mac_address_it_has(nics_machine):
     machine = nics_machine
     for name in ("c1", "c2"):

@@ -185,6 +185,17 @@ async def test_who_runs_gets_no_name_of_a_stopped_one_with_his_mac_address(kit):
     assert _without_twins("br0", twins, lambda _: False) == twins
 
 
+async def test_the_lease_of_a_stopped_one_gets_no_name_that_another_runs_with(kit):
+    """He renamed it, and DNS answered with his address."""
+    await add(kit)
+    await instance(kit)
+    nics = [{"eth0": {"type": "nic", "network": "br0", "hwaddr": f"10:66:6a:00:00:0{one}"}} for one in (1, 2)]
+    runs = replace(record(kit), name="web", expanded_devices=nics[0])
+    stopped = replace(runs, id=2, name="WEB", expanded_devices=nics[1])
+    lines = _hosts("br0", {}, [runs, stopped], {}, lambda one: one is runs).values()
+    assert list(lines) == ["10:66:6a:00:00:01,web", "10:66:6a:00:00:02"]
+
+
 async def test_dhcp_knows_nothing_of_a_tenants_instance_before_its_first_start(kit, monkeypatch):
     """He made one with the address of a neighbour, never started it, and the neighbour was given another."""
     monkeypatch.setattr(Host, "status", lambda *_: RunStatus.STOPPED)

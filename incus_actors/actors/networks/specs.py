@@ -46,7 +46,9 @@ def network_spec(
         type=row.type,
         config=config,
         hwaddr=bridge_hwaddr(cluster_id, row.name),
-        hosts=_hosts(row.name, config, _without_twins(row.name, instances, claim), odd, claim) if row.type == "bridge" else {},
+        hosts=_hosts(row.name, config, _without_twins(row.name, instances, claim), odd, claim)
+        if row.type == "bridge"
+        else {},
         leads=led,
         acls=tuple(acls[name] for name in names_of(config)),
         hairpin=_host_ends(row.name, instances) if led else (),
@@ -94,7 +96,11 @@ def nics_on(network: str, record: InstanceRecord) -> list[tuple[str, Mapping[str
 
 
 def _hosts(
-    network: str, config: Mapping[str, str], instances: Sequence[InstanceRecord], odd: MutableMapping[str, str], claim: Claim = lambda _record: 0
+    network: str,
+    config: Mapping[str, str],
+    instances: Sequence[InstanceRecord],
+    odd: MutableMapping[str, str],
+    claim: Claim = lambda _record: 0,
 ) -> dict[str, str]:
     hosts = {}
     # A lease outlives the run of its instance, and dnsmasq gives it the name of its line, whoever has had that
@@ -109,7 +115,9 @@ def _hosts(
                 options = filled(device, given_options, bridge, record.config)
                 addresses = [options.get(key, "") for key in ("ipv4.address", "ipv6.address")]
                 given = [address for address in addresses if address and address != "none"]
-                hosts[_UNSAFE.sub("-", name)] = host_line(hwaddr, given, None if record.id in nameless else record.name, config)
+                hosts[_UNSAFE.sub("-", name)] = host_line(
+                    hwaddr, given, None if record.id in nameless else record.name, config
+                )
             except UNREADABLE as error:
                 odd[f"{record.project}/{record.name}"] = f'device "{device}": {error}'
     return hosts

@@ -254,7 +254,6 @@ async def _plug(helper: NetworkHelper, spec: InstanceSpec, hands: Hands) -> None
                 was = await _as_it_was(helper, nic)
                 await _give(hands, name, nic)
                 before = there[name] = {**_made(nic), **was, OWNER: nic[OWNER], _PLUGGED: "1"}
-                note(spec, there)
             nic = {**_asked(nic), **{key: before[key] for key in (_PLUGGED, OWNER, *_WAS) if key in before}}
             note(spec, {**there, name: _between(before, nic)})
             await _tune(helper, nic, before)

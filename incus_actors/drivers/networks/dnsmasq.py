@@ -201,7 +201,8 @@ def read_leases(directory: Path) -> list[Lease]:
         if len(words) < 4 or not words[0].isdigit() or (int(words[0]) != 0 and int(words[0]) < now):
             continue
         name = "" if words[3] == "*" else words[3]
-        hwaddr = words[1].lower() if words[1].count(":") == 5 else ""
+        # Not "06-10:66:…", which a client of another kind gets: nftables would refuse all rules of the bridge's tenants
+        hwaddr = words[1].lower() if words[1].count(":") == 5 and "-" not in words[1] else ""
         duid = words[4].lower() if len(words) > 4 and not hwaddr else ""
         found.append(Lease(words[2], hwaddr, name, duid))
     return found

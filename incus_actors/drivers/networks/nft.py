@@ -262,7 +262,9 @@ def _filtered(network: str, config: Mapping[str, str], acls: Iterable[Acl]) -> l
     own = [str(one) for one in _addresses(config)]
     four = ", ".join([*(one for one in own if ":" not in one), "255.255.255.255"])
     six = ", ".join([*(one for one in own if ":" in one), "fe80::/10", "ff02::/16"])
-    elsewhere = [f'iifname "{network}" {where} jump acl' for where in (f"ip daddr != {{ {four} }}", f"ip6 daddr != {{ {six} }}")]
+    elsewhere = [
+        f'iifname "{network}" {where} jump acl' for where in (f"ip daddr != {{ {four} }}", f"ip6 daddr != {{ {six} }}")
+    ]
     return [
         " chain acl {",
         *(f"  {rule}" for rule in filter_rules(network, acls, config)),

@@ -11,7 +11,7 @@ from typing import Final
 from incus_actors.domain.networks.nic_filters import SHARED
 from incus_actors.domain.networks.nics import parse_rate
 from incus_actors.drivers.networks import nft
-from incus_actors.drivers.networks.strangers import NA_STATION, no_neighbour, not_the_bridge
+from incus_actors.drivers.networks.strangers import NA_STATION, READABLE, no_neighbour, not_the_bridge, own_link_local
 from incus_actors.model.config_values import is_true
 from incus_actors.model.network_values import items, parse_address, parse_hwaddr, parse_network
 
@@ -19,6 +19,7 @@ Nic = Mapping[str, str]
 
 PROJECT: Final = "project"  #: of a nic among strangers: for whom its connections count
 OWNER: Final = "owner"  #: whose the nic is, on its interface and in the names of its tables: anybody may choose a name
+_READ: Final = "jump readable"
 
 
 def rates_bytes(nic: Nic) -> tuple[int, int]:
@@ -51,7 +52,9 @@ def nic_rules(nic: Nic) -> str:
     lines += _table("netdev", table, chains)
     if filters:
         rules = [f'iifname "{host_name}" {rule}' for rule in filters]
-        lines += _table("bridge", table, _chain("nic", "type filter hook prerouting priority -300;", rules))
+        chains = [" chain readable {", *(f"  {rule}" for rule in READABLE), " }"] if _READ in filters else []
+        chains += _chain("nic", "type filter hook prerouting priority -300;", rules)
+        lines += _table("bridge", table, chains)
     return "\n".join(lines) + "\n"
 
 
@@ -81,12 +84,11 @@ def filters_of(nic: Nic) -> list[str]:
         rules += no_neighbour(hwaddr, nic[SHARED])
     if four:
         rules += _only(nic, 4)
+    if six and hwaddr:
+        rules += own_link_local(hwaddr)
     if six:
         rules += ["icmpv6 type nd-router-advert drop", *_only(nic, 6)]
-    if four or six or SHARED in nic:
-        # Also what has the tag of no VLAN: it is taken like any other frame, and no rule sees what is in it
-        rules.append("ether type != { arp, ip, ip6 } drop")
-    return rules
+    return [_READ, *rules] if four or six or SHARED in nic else rules
 
 
 def _only(nic: Nic, version: int) -> list[str]:

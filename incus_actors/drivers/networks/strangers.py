@@ -18,6 +18,19 @@ _DHCP_STATION: Final = "@th,288,48"
 _DHCP_KIND: Final = "@th,72,16"  #: ... and the type and length of that address, which tell clients apart, too
 _DISCOVERY: Final = "nd-router-solicit, nd-neighbor-solicit, nd-neighbor-advert"
 
+#: A chain that drops what the other rules can't read: a rule that doesn't find its field lets the packet pass.
+READABLE: Final = (
+    "ether type arp return",
+    "ether type != { ip, ip6 } drop",  # also the tag of no VLAN: such a frame is taken like any other
+    # Fragments are put together after the rules, on the host already if it has br_netfilter. So the first one must
+    # begin with type or ports, and not be of what is told apart by more than these (RFC 6980)
+    "ether type ip6 frag nexthdr { 0, 43, 44, 51, 60 } drop",
+    "ether type ip6 exthdr frag exists icmpv6 type 130-143 drop",
+    # The kernel knows none if a version or a length is wrong; clients of DHCP read frames themselves, and may not mind
+    "meta l4proto 0-255 return",
+    "drop",
+)
+
 
 def not_the_bridge(addresses: str) -> list[str]:
     """Nobody on the bridge gets an address or a way out from this nic, nor takes it for the bridge itself."""
@@ -36,11 +49,26 @@ def not_the_bridge(addresses: str) -> list[str]:
     return rules
 
 
+def _identifier(hwaddr: str) -> str:
+    """Return the second half of the IPv6 addresses that are made of a MAC address."""
+    station = int(hwaddr.replace(":", ""), 16)
+    return hex((station >> 24 ^ 1 << 17) << 40 | 0xFFFE << 24 | station & 0xFFFFFF)
+
+
+def own_link_local(hwaddr: str) -> list[str]:
+    """Nobody has a link-local address that is made of another's MAC address: the bridge's is everybody's way out."""
+    own = _identifier(hwaddr)
+    return [
+        f"icmpv6 type nd-neighbor-advert @th,64,10 0x3fa @th,152,16 0xfffe @th,128,64 != {own} drop",
+        f"ip6 saddr fe80::/10 @nh,152,16 0xfffe @nh,128,64 != {own} drop",
+    ]
+
+
 def no_neighbour(hwaddr: str, addresses: str) -> list[str]:
     """Nobody has more than one address from DHCP, nor says to have one that is made of another's MAC address. Whose those from DHCP are is
     known where the bridge's own rules are."""
     station = int(hwaddr.replace(":", ""), 16)
-    own = hex((station >> 24 ^ 1 << 17) << 40 | 0xFFFE << 24 | station & 0xFFFFFF)
+    own = _identifier(hwaddr)
     rules = [
         f"udp dport 67 {_DHCP_STATION} != {hex(station)} drop",  # each made-up client would take one
         f"udp dport 67 {_DHCP_KIND} != 0x0106 drop",

@@ -129,7 +129,7 @@ async def test_a_nic_that_a_profile_could_not_give_is_not_given_as_the_instances
         topic="profiles",
     )
     with pytest.raises(ApiError, match='DNS name "WEB" already used'):
-        await machine.instances.life.patch("default", "WEB", InstancePatch(devices={"eth0": {**nic, "name": "e"}}))
+        await machine.instances.life.patch("default", "WEB", InstancePatch(devices={"eth0": {**nic, "name": "e0"}}))
 
 
 async def test_a_refreshed_copy_does_not_run_beside_the_one_whose_mac_address_it_has(nics_machine):

@@ -378,7 +378,7 @@ def test_rules_of_one_nic() -> None:
     text = lxc_nics.nic_rules({**nic, "shared": "10.9.0.1,fd42::1"})
     assert "ether saddr != 10:66:6a:00:00:01 drop" in text
     assert "ether type arp arp saddr ip 10.9.0.1 drop" in text
-    assert "ether type != { arp, ip, ip6 } drop" in text
+    assert "ether type != { ip, ip6 } drop" in text
     assert "udp dport 67 @th,288,48 != 0x10666a000001 drop" in text
     assert "nd-neighbor-advert @th,64,128 == 0xfd420000000000000000000000000001 drop" in text
 

@@ -1,0 +1,71 @@
+"""What the rules of a nic can't read doesn't pass them."""
+
+from __future__ import annotations
+
+import socket
+import struct
+
+import pytest
+from netns_kit import ip, namespace, needs_network
+
+from incus_actors.drivers.commands import run
+from incus_actors.drivers.networks import nft
+from incus_actors.drivers.networks.dnsmasq import read_leases
+from incus_actors.drivers.networks.nic_tables import nic_rules
+
+pytestmark = [pytest.mark.real, needs_network]
+
+OWN, GATEWAY = (socket.inet_pton(socket.AF_INET6, f"fe80::1266:6aff:fe00:{last}") for last in (1, 2))
+ADVERT, ECHO = bytes([136, 0, 0, 0, 32, 0, 0, 0]), bytes([128, *bytes(7)])
+
+
+def six(kind: int, body: bytes, source: bytes = OWN) -> bytes:
+    return struct.pack(">HIHBB", 0x86DD, 6 << 28, len(body), kind, 255) + source + GATEWAY + body
+
+
+def fragment(kind: int, body: bytes, offset: int = 0) -> bytes:
+    return six(44, struct.pack(">BxHI", kind, offset or 1, 7) + body)
+
+
+def four(first: int, length: int) -> bytes:
+    return struct.pack(">HBxH4xBB2x8xHHH2x", 0x800, first, length, 64, 17, 9, 9, 8)
+
+
+FRAMES = {
+    "advert": (six(58, ADVERT + OWN), True),
+    "first of a ping": (fragment(58, ECHO), True),
+    "rest of a ping": (fragment(58, ECHO, 8), True),
+    "datagram": (four(0x45, 28), True),
+    "as the gateway": (six(58, ECHO, GATEWAY), False),
+    "for the gateway": (six(58, ADVERT + GATEWAY), False),
+    "target comes later": (fragment(58, ADVERT), False),
+    "type comes later": (fragment(60, bytes([58, 0, 1, 4, 0, 0, 0, 0])) + ECHO, False),
+    "version": (four(0x55, 28), False),
+    "length": (four(0x45, 999), False),
+    "tagged": (b"\x81\0\0\0" + four(0x45, 28), False),
+}
+
+
+@pytest.mark.parametrize("keys", [{"shared": "none"}, {"security.ipv6_filtering": "true", "ipv6.address": "fd42::5"}])
+async def test_frames_that_hide_what_they_say(keys):
+    """Cut after eight bytes, a neighbour advertisement made him his neighbour's gateway."""
+    with namespace(), socket.socket(socket.AF_PACKET, socket.SOCK_RAW) as wire:
+        ip("link", "add", "br0", "up", "type", "bridge")
+        ip("link", "add", "port", "up", "master", "br0", "type", "veth", "peer", "name", "eth0")
+        ip("link", "set", "eth0", "up")
+        await nft.load(nic_rules({"host_name": "port", "hwaddr": "10:66:6a:00:00:01", **keys}))
+        head = "type filter hook prerouting priority -250; ether saddr 10:66:6a:00:00:01 add @passed { ether daddr }"
+        await nft.load(
+            f"table bridge t {{\nset passed {{ type ether_addr; flags dynamic; }}\nchain c {{ {head}; }}\n}}"
+        )
+        wire.bind(("eth0", 0))
+        for number, (frame, _) in enumerate(FRAMES.values()):
+            wire.send(bytes([2, 0, 0, 0, 0, number]) + bytes.fromhex("10666a000001") + frame)
+        passed = await run("nft", "list", "set", "bridge", "t", "passed")
+    found = {name: f"02:00:00:00:00:{number:02x}" in passed for number, name in enumerate(FRAMES)}
+    assert found == {name: passes for name, (_, passes) in FRAMES.items()}
+
+
+def test_a_lease_of_another_kind_of_hardware_has_no_mac_address(tmp_path):
+    (tmp_path / "dnsmasq.leases").write_text("0 06-10:66:6a:00:00:01 10.0.0.5 * *\n")
+    assert [lease.hwaddr for lease in read_leases(tmp_path)] == [""]

@@ -3,10 +3,14 @@
 from __future__ import annotations
 
 import asyncio
+import errno
 import threading
+from unittest.mock import MagicMock, Mock
 
 import pytest
+from pyroute2.netlink.exceptions import NetlinkError
 
+from incus_actors.drivers.helpers.networks.network_links import Links
 from incus_actors.drivers.networks import links
 
 
@@ -40,3 +44,12 @@ async def test_who_needs_only_addresses_doesnt_ask_for_more(asked: list[bool]) -
     assert asked == [False]
     assert links.links()  # nobody has looked for those
     assert asked == [False, True]
+
+
+@pytest.mark.parametrize("late", ["get_links", "link"])
+def test_an_interface_that_the_kernel_removes_first_is_removed(late: str) -> None:
+    """That of a container that has ended: its routes and tables stayed, as nothing more was tidied up."""
+    kernel = Mock(**{"link_lookup.return_value": [7], "get_links.return_value": [MagicMock(get_attr=lambda _: "ours")]})
+    getattr(kernel, late).side_effect = NetlinkError(errno.ENODEV)
+    assert Links(kernel).link_down({"name": "veth1", "mark": "ours"}) == {}
+    getattr(kernel, late).assert_called_once()

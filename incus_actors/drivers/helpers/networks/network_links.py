@@ -4,6 +4,7 @@ Owns what bridges (network_bridges.py) and nics (network_nics.py) have in common
 interface that does not carry the daemon's mark.
 """
 
+import errno
 from collections.abc import Iterator
 from contextlib import contextmanager
 from typing import Any
@@ -29,8 +30,10 @@ class Links:
 
     def find(self, name: str) -> Any:
         """Return the link message of an interface, None if there is none."""
-        found = self.ip.link_lookup(ifname=name)
-        return self.ip.get_links(found[0])[0] if found else None
+        with _unless_gone():
+            for index in self.ip.link_lookup(ifname=name):
+                return self.ip.get_links(index)[0]
+        return None
 
     def need(self, name: str) -> Any:
         """Return the link message of an interface that must exist."""
@@ -76,7 +79,8 @@ class Links:
         """Remove an interface of ours; nothing happens if there is none, or one of somebody else."""
         link = self.find(request["name"])
         if link is not None and link.get_attr("IFLA_IFALIAS") == request["mark"]:
-            self.ip.link("del", index=link["index"])
+            with _unless_gone():
+                self.ip.link("del", index=link["index"])
         return {}
 
     # -- addresses and routes -------------------------------------------------------------------------------------------
@@ -119,6 +123,18 @@ class Links:
         """Add or delete (`verb`) one."""
         scope = {} if ":" in route else {"scope": RT_SCOPE_LINK}
         self.ip.route(verb, dst=route, oif=index, proto=protocol, **scope)
+
+
+@contextmanager
+def _unless_gone() -> Iterator[None]:
+    """End the block quietly if its interface has just gone: the kernel removes those of a container that has ended, whenever it gets to it."""
+    from pyroute2.netlink.exceptions import NetlinkError
+
+    try:
+        yield
+    except NetlinkError as error:
+        if error.code != errno.ENODEV:
+            raise
 
 
 @contextmanager

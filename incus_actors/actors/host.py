@@ -232,7 +232,7 @@ class Host(Struct, dict=True):
     #: Of this daemon: begins the claims of its plans
     incarnation: str = field(default_factory=lambda: secrets.token_hex(4))
     starting: set[int] = field(default_factory=set)  #: instances that don't run yet, but whose names count already
-    #: Instances that run and are being given other nics, as they will be: their rows don't say so yet
+    #: Instances that run and are being given other nics, or come here, as they will be: their rows don't say so yet
     plugging: dict[int, InstanceRecord] = field(default_factory=dict)
     #: Of plans that somebody here is about to run (actors/plans/plans.py)
     claims: set[str] = field(default_factory=set)

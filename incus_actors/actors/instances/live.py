@@ -142,6 +142,13 @@ async def stay(host: Host, record: InstanceRecord) -> None:
 async def take_in(host: Host, system: ActorSystem, record: InstanceRecord, live: Live, connect: OpenSocket) -> None:
     """Return when a machine of another member is here, too, paused; its volume is there already. Whoever removes that ends it. Raises ApiError."""
     here = msgspec.structs.replace(record, node_id=host.member_id())  # its nics keep their names on the host, too
+    with nics.arriving(host, here):
+        await _take_in(host, system, here, record.node_id, live, connect)
+
+
+async def _take_in(
+    host: Host, system: ActorSystem, here: InstanceRecord, source: int, live: Live, connect: OpenSocket
+) -> None:
     await nics.check_start(host, here)
     await nics.networks_ready(host, system, here)
     for volume in (host.volume_of(here), *disks.volumes_of(host, here.project, here.expanded_devices)):
@@ -150,11 +157,11 @@ async def take_in(host: Host, system: ActorSystem, record: InstanceRecord, live:
     with disks.giving(host, here):
         async with (
             driver.expect(spec, live.shape) as sockets,
-            connect(record.node_id, live.disk) as disk,
-            connect(record.node_id, live.memory) as memory,
+            connect(source, live.disk) as disk,
+            connect(source, live.memory) as memory,
             _ended(
-                spawn(carry(sockets.disk.dup(), disk), name=f"disk of {record.name}"),
-                spawn(carry(sockets.memory.dup(), memory), name=f"memory of {record.name}"),
+                spawn(carry(sockets.disk.dup(), disk), name=f"disk of {here.name}"),
+                spawn(carry(sockets.memory.dup(), memory), name=f"memory of {here.name}"),
             ),
         ):
             await driver.receive(spec)

@@ -163,7 +163,7 @@ def _namesakes(host: Host, record: InstanceRecord) -> list[dict[str, dict[str, s
     same = [other for other in queries.called(host.database(), record.name, host.member_id()) if other.id != record.id]
     running = (RunStatus.RUNNING, RunStatus.FROZEN)
     found = [other for other in same if other.id in host.starting or host.status(other) in running]
-    found += [host.plugging[other.id] for other in same if other.id in host.plugging]
+    found += [one for one in host.plugging.values() if one.id != record.id and one.name.lower() == record.name.lower()]
     return [other.expanded_devices for other in found]
 
 
@@ -182,6 +182,19 @@ def plugging(host: Host, before: InstanceRecord, after: InstanceRecord) -> Itera
         yield
     finally:
         host.plugging.pop(after.id, None)
+
+
+@contextmanager
+def arriving(host: Host, record: InstanceRecord) -> Iterator[None]:
+    """Do the same for a machine that comes from another member while it runs. Only a tenant's is refused: he could keep others' away."""
+    if host.is_restricted(record.project):
+        networks = host.networks(record.project)
+        nic_conflicts.check_names(record.name, record.expanded_devices, _namesakes(host, record), networks)
+    host.plugging[record.id] = record
+    try:
+        yield
+    finally:
+        host.plugging.pop(record.id, None)
 
 
 async def check_change(host: Host, before: InstanceRecord, after: InstanceRecord) -> tuple[Guard, ...]:

@@ -9,8 +9,8 @@ import pytest
 from instance_kit import ignore, machines, until
 from msgspec import structs
 
-from incus_actors.actors.host import INSTANCES_PATH
-from incus_actors.actors.instances import nics
+from incus_actors.actors.host import INSTANCES_PATH, Host
+from incus_actors.actors.instances import live, nics
 from incus_actors.actors.instances.instances import ActorFor
 from incus_actors.actors.instances.messages import ProfilesChanged, Start, Stop
 from incus_actors.drivers.base import RunStatus
@@ -130,6 +130,15 @@ async def test_a_nic_that_a_profile_could_not_give_is_not_given_as_the_instances
     )
     with pytest.raises(ApiError, match='DNS name "WEB" already used'):
         await machine.instances.life.patch("default", "WEB", InstancePatch(devices={"eth0": {**nic, "name": "e0"}}))
+
+
+async def test_a_tenants_machine_does_not_come_live_to_its_namesake(nics_machine, monkeypatch):
+    machine = nics_machine
+    await machine.create("web", start=True, devices={"eth0": {"type": "nic", "network": "b1"}})
+    monkeypatch.setattr(Host, "is_restricted", lambda *_: True)
+    coming = structs.replace(machine.host.record(machine.database.scalar("SELECT id FROM instances")), id=99)
+    with pytest.raises(BadRequestError, match='DNS name "web" already used'):
+        await live.take_in(machine.host, machine.server.actors, coming, None, None)
 
 
 async def test_a_refreshed_copy_does_not_run_beside_the_one_whose_mac_address_it_has(nics_machine):

@@ -23,7 +23,6 @@ from incus_actors.model.architectures import native
 from incus_actors.model.caller import Caller
 from incus_actors.model.instances import ZERO_TIME
 from incus_actors.model.resources import PoolsPost
-from incus_actors.model.transaction import joined
 from incus_actors.model.volumes import Recoverable, UnknownVolume
 from incus_actors.services.instances.backups.backup_index import InstanceIndex, load_index
 from incus_actors.services.instances.backups.imports import InstanceImportService
@@ -181,14 +180,8 @@ class UnknownVolumes:
             created_at=host.now(),
             config=config,
         )
-        outcome = await host.commit(transactions.create(new))
-        volume_id = int(outcome.rows[0][0][0] or 0)
-        rows = [
-            transactions.create_snapshot(volume_id, host.member_id(), NewSnapshot(name, "", host.now(), "", config))
-            for name in one.found.snapshots
-        ]
-        if rows:
-            await host.commit(joined(*rows))
+        snapshots = [NewSnapshot(name, "", host.now(), "", config) for name in one.found.snapshots]
+        await host.commit(transactions.create(new, snapshots))
 
 
 def _named(found: FoundVolume, known: Collection[str]) -> tuple[str, str]:

@@ -6,7 +6,7 @@ what its member is about to do; the mark goes when that is done, so that a crash
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 
 from msgspec import Struct
 
@@ -35,8 +35,9 @@ class NewVolume(Struct, frozen=True):
     config: Config
 
 
-def create(new: NewVolume) -> Transaction:
-    """Statement 0 returns the id. Conflict "pool" (not there on this member); a taken name is a UNIQUE error."""
+def create(new: NewVolume, snapshots: Sequence[NewSnapshot] = ()) -> Transaction:
+    """Statement 0 returns the id. Conflicts "pool" (not there on this member), NO_SNAPSHOTS; a taken name is a UNIQUE error."""
+    made = "(SELECT id FROM storage_volumes WHERE storage_pool_id = ? AND node_id = ? AND project_id = ? AND type = ? AND name = ?)"
     key: tuple[Value, ...] = (new.pool_id, new.node_id, new.project_id, new.type, new.name)
     return Transaction(
         (
@@ -45,12 +46,8 @@ def create(new: NewVolume) -> Transaction:
                 f" content_type, creation_date) VALUES ({new_id('storage_volumes')}, ?, ?, ?, ?, ?, ?, ?, ?) RETURNING id",
                 (*key, new.description, new.content, new.created_at),
             ),
-            *inserts(
-                _CONFIG,
-                "(SELECT id FROM storage_volumes WHERE storage_pool_id = ? AND node_id = ? AND project_id = ? AND type = ? AND name = ?)",
-                key,
-                sorted(new.config.items()),
-            ),
+            *inserts(_CONFIG, made, key, sorted(new.config.items())),
+            *(row for snapshot in snapshots for row in _snapshot_rows(made, key, snapshot)),
         ),
         (
             Guard(
@@ -59,6 +56,7 @@ def create(new: NewVolume) -> Transaction:
                 ((1,),),
                 "pool",
             ),
+            *([snapshots_allowed("?", (new.project_id,))] if snapshots else ()),
         ),
         TOPICS,
     )
@@ -192,22 +190,27 @@ class NewSnapshot(Struct, frozen=True):
     config: Config
 
 
+def _snapshot_rows(volume: str, key: tuple[Value, ...], new: NewSnapshot) -> tuple[Statement, ...]:
+    """`volume`: SQL for the id of its volume, with the parameters `key`."""
+    return (
+        Statement(
+            "INSERT INTO storage_volumes_snapshots (id, storage_volume_id, name, description, expiry_date,"
+            f" creation_date) VALUES ({new_id('storage_volumes_snapshots')}, {volume}, ?, ?, ?, ?) RETURNING id",
+            (*key, new.name, new.description, new.expires_at or None, new.created_at),
+        ),
+        *inserts(
+            "storage_volumes_snapshots_config (storage_volume_snapshot_id, key, value)",
+            f"(SELECT id FROM storage_volumes_snapshots WHERE storage_volume_id = {volume} AND name = ?)",
+            (*key, new.name),
+            sorted(new.config.items()),
+        ),
+    )
+
+
 def create_snapshot(volume_id: int, node_id: int, new: NewSnapshot) -> Transaction:
     """Conflicts "gone", "busy" (the volume), NO_SNAPSHOTS; a taken name is a UNIQUE error."""
     return Transaction(
-        (
-            Statement(
-                "INSERT INTO storage_volumes_snapshots (id, storage_volume_id, name, description, expiry_date,"
-                f" creation_date) VALUES ({new_id('storage_volumes_snapshots')}, ?, ?, ?, ?, ?) RETURNING id",
-                (volume_id, new.name, new.description, new.expires_at or None, new.created_at),
-            ),
-            *inserts(
-                "storage_volumes_snapshots_config (storage_volume_snapshot_id, key, value)",
-                "(SELECT id FROM storage_volumes_snapshots WHERE storage_volume_id = ? AND name = ?)",
-                (volume_id, new.name),
-                sorted(new.config.items()),
-            ),
-        ),
+        _snapshot_rows("?", (volume_id,), new),
         (
             _here(volume_id, node_id),
             snapshots_allowed("(SELECT project_id FROM storage_volumes WHERE id = ?)", (volume_id,)),

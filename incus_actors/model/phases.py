@@ -30,4 +30,10 @@ class Phase(IntEnum):
 
 _LABELS = {Phase.CREATED: "Created", Phase.ERRORED: "Errored", Phase.UNDOING: "Errored"}
 #: The phase in which a plan of this sort ("instance.create") keeps its object; it can't be used meanwhile
-OF_VERB = {"create": Phase.CREATING, "delete": Phase.DELETING, "rename": Phase.RENAMING, "rebuild": Phase.REBUILDING}
+OF_VERB = {
+    "create": Phase.CREATING,
+    "keep": Phase.CREATING,
+    "delete": Phase.DELETING,
+    "rename": Phase.RENAMING,
+    "rebuild": Phase.REBUILDING,
+}

@@ -7,16 +7,14 @@ to keep, by taking the key away that says until when.
 from __future__ import annotations
 
 import asyncio
-import contextlib
 import datetime
 import logging
-from collections.abc import Iterator
 from typing import Final
 
 from msgspec.structs import replace
 
 from incus_actors.actors.host import STORAGE_PATH, Host
-from incus_actors.actors.plans.plans import Plans
+from incus_actors.actors.plans.plans import Beginning, Plans
 from incus_actors.actors.runtime.system import ActorSystem
 from incus_actors.actors.storage.messages import DeleteSnapshot, DeleteVolume, RenameVolume
 from incus_actors.consensus.commit import DuplicateError
@@ -26,7 +24,7 @@ from incus_actors.domain.members import parse_rfc3339_ns, rfc3339
 from incus_actors.drivers.storage.generations import Generations
 from incus_actors.drivers.storage.pool_threads import listed, on_pool
 from incus_actors.drivers.storage.specs import PoolSpec, VolumeSpec
-from incus_actors.errors import ApiError, ConflictError, NotFoundError
+from incus_actors.errors import ApiError, NotFoundError
 from incus_actors.state.queries import config, leases, plans, projects
 from incus_actors.state.queries import volumes as queries
 from incus_actors.state.queries.instances import InstanceRecord
@@ -56,35 +54,23 @@ class Losers:
         await self._ask(DeleteVolume(volume))
 
     async def keep(self, record: InstanceRecord, volume: VolumeSpec, since_s: float | None) -> None:
-        """Make a custom volume of it: first the row, which is found again after a crash, then the files. `since_s`: when the copy was made
-        that the next life began with, on this machine's clock; None: nobody knows."""
+        """Make a custom volume of it, by a plan. After a crash it is either whole, or has no row and lies where it was. `since_s`: when the
+        copy was made that the next life began with, on this machine's clock; None: nobody knows."""
         known = volume.project if volume.kind == "custom" else record.project
         project = projects.owner_of(self._host.database(), known, "storage.volumes")
         if project is None:
             raise NotFoundError("Project not found")
-        name = self._known(record, volume) or await self._row(record, volume, project.id, since_s)
-        with self._coming(volume, project.id, name):
+
+        async def take_files() -> None:
             for snapshot in await self._host.storage[volume.pool.driver].snapshots(volume):
                 await self._ask(DeleteSnapshot(volume, snapshot))  # the generations have them
             await self._ask(RenameVolume(volume, VolumeSpec(volume.pool, name, project.name, kind="custom")))
-        _log.warning('what "%s" wrote here, and is not where it runs now, is kept as volume "%s"', record.name, name)
 
-    @contextlib.contextmanager
-    def _coming(self, volume: VolumeSpec, project_id: int, name: str) -> Iterator[None]:
-        """Let nobody delete or rename the row in this block: the files would have none, and count for no limit. Raises ConflictError if
-        somebody has been quicker."""
-        host = self._host
-        pool_id, own = host.pool(volume.pool.name).id, host.member_id()
-        rows = queries.volumes(
-            host.database(), pool_id=pool_id, project_ids=[project_id], type_="custom", name=name, node_id=own
-        )
-        if not rows or rows[0].phase or rows[0].id in host.leaving_volumes:
-            raise ConflictError(f'Volume "{name}" is being changed')
-        host.leaving_volumes.add(rows[0].id)
-        try:
-            yield
-        finally:
-            host.leaving_volumes.discard(rows[0].id)
+        plans = Plans(self._host, self._system)
+        with plans.new("volume.keep") as plan:
+            name = await self._begin(plan, self._row(record, volume, project.id, since_s))
+            await plans.run(plan, take_files)
+        _log.warning('what "%s" wrote here, and is not where it runs now, is kept as volume "%s"', record.name, name)
 
     async def see_to_strays(
         self, generations: Generations, pool: PoolSpec, key: str, record: InstanceRecord | None
@@ -117,16 +103,12 @@ class Losers:
         life = f"{record.id} {record.created_at} {0 if standing is None else standing.epoch}"
         return f"{life} {volume.name}" if volume.kind == "custom" else life
 
-    def _known(self, record: InstanceRecord, volume: VolumeSpec) -> str:
-        """Return the name of the row that an interrupted attempt has made, "" if there is none."""
-        return queries.name_with(self._host.database(), self._host.member_id(), LOST, self._life(record, volume))
-
-    async def _row(self, record: InstanceRecord, volume: VolumeSpec, project_id: int, since_s: float | None) -> str:
+    def _row(self, record: InstanceRecord, volume: VolumeSpec, project_id: int, since_s: float | None) -> NewVolume:
         host, now_ns = self._host, self._host.clock_ns()
         until_s = now_ns // 10**9 + settings(config.global_config(host.database())).keep_ms // 1000
         now = datetime.datetime.fromtimestamp(now_ns // 10**9, datetime.UTC)
         whose = f"{record.name}/{volume.name}" if volume.kind == "custom" else record.name
-        new = NewVolume(
+        return NewVolume(
             name=f"{volume.name}.lost-{now:%Y%m%d-%H%M}",
             pool_id=host.pool(volume.pool.name).id,
             node_id=host.member_id(),
@@ -144,15 +126,20 @@ class Losers:
                 **({} if record.project_id == project_id else {LOST_IN: str(record.project_id)}),
             },
         )
+
+    async def _begin(self, plan: Beginning, new: NewVolume) -> str:
+        """Write it down under a name that is free, and return that; also for a project that may have nothing more: it isn't its doing."""
         for number in range(1, _NAMES):
             named = replace(new, name=f"{new.name}-{number}" if number > 1 else new.name)
+            made = plan.in_(transactions.create(named))
             try:
-                made = transactions.create(named)  # also for a project that may have nothing more: it isn't its doing
-                await host.commit(replace(made, statements=never_refused("?", (project_id,), made.statements)))
+                await self._host.commit(
+                    replace(made, statements=never_refused("?", (new.project_id,), made.statements))
+                )
             except DuplicateError:
                 continue
             return named.name
-        raise DuplicateError("storage_volumes.name", f'There are too many lost volumes of "{record.name}"')
+        raise DuplicateError("storage_volumes.name", f'There are too many lost volumes with the name "{new.name}"')
 
     async def run(self) -> None:
         """For as long as the daemon lives: remove those whose time is up, unless an instance uses them."""

@@ -93,6 +93,12 @@ class RenameVolume(Struct, frozen=True):
     new: VolumeSpec
 
 
+class HasVolume(Struct, frozen=True):
+    """Answer: whether its files are there, once all work on them that has begun is over."""
+
+    volume: VolumeSpec
+
+
 class ActivateVolume(Struct, frozen=True):
     """Make a volume usable. Answer: its path."""
 

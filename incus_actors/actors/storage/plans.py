@@ -20,6 +20,7 @@ from incus_actors.actors.storage.messages import (
     Bring,
     DeleteSnapshot,
     DeleteVolume,
+    HasVolume,
     RefreshVolume,
     RenameSnapshot,
     RenameVolume,
@@ -75,6 +76,7 @@ class VolumePlans:
         """Return them for PlansActor. A crash ends a making with nothing left, a renaming with the new name."""
         return (
             Kind("volume.create", (Step("rows", undo=self._forget), Step("files", _fill, self._remove))),
+            Kind("volume.keep", (Step("files", _fill, self._forget_if_empty),)),
             Kind("volume.delete", (Step("files", self._remove, final=True), Step("rows", self._forget, final=True))),
             Kind("volume.rename", (Step("files", self._rename, self._rename_back),), resumes=True),
             Kind("volume.refresh", (Step("files", self._refresh, self._undo_refresh),)),
@@ -116,6 +118,12 @@ class VolumePlans:
 
     async def _forget(self, work: Work) -> Transaction:
         return transactions.delete(work.subject_id, self._host.member_id())
+
+    async def _forget_if_empty(self, work: Work) -> Transaction | None:
+        """Files that it has got in one step are the only ones of their kind: then it is whole, and stays."""
+        _, volume = self._volume(work)
+        is_whole = await self._system.ref(STORAGE_PATH).ask(HasVolume(volume), deadline_s=WORK_S)
+        return None if is_whole else await self._forget(work)
 
     async def _rename(self, work: Work) -> Transaction:
         row, volume = self._volume(work)

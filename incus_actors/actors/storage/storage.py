@@ -38,6 +38,7 @@ from incus_actors.actors.storage.messages import (
     ExpectImage,
     ForgetExpected,
     ForgetImages,
+    HasVolume,
     PoolUsage,
     ReceiveVolume,
     RefreshVolume,
@@ -179,6 +180,8 @@ class StorageActor(Actor):
                 return self._alone(open_files.delete(self._host, self._driver(volume.pool), volume), volume)
             case RenameVolume(volume, new):
                 return self._alone(self._driver(volume.pool).rename_volume(volume, new), volume, new)
+            case HasVolume(volume):
+                return self._alone(on_pool(self._driver(volume.pool).has_volume, volume), volume)
             case ActivateVolume(volume):
                 return self._alone(self._driver(volume.pool).activate_volume(volume), volume)
             case ResizeVolume(volume, size):

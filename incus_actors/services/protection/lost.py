@@ -27,6 +27,7 @@ from incus_actors.errors import BadRequestError, NotFoundError
 from incus_actors.model.architectures import native, number_of
 from incus_actors.model.caller import Caller
 from incus_actors.model.instances import InstancesPost
+from incus_actors.model.phases import Phase
 from incus_actors.services.instances.create import InstanceCreator
 from incus_actors.services.instances.origins import Origin
 from incus_actors.services.progress import Unwatched
@@ -64,6 +65,7 @@ class LostVolumes:
     def all_of(self) -> list[LostVolume]:
         """Return those of all members, in order of name."""
         found = [row for row in queries.with_key(self._host.database(), LOST) if LOST_FROM in row.config]
+        found = [row for row in found if row.phase is not Phase.CREATING]
         return [_shown(row) for row in sorted(found, key=lambda row: (row.name, row.id))]
 
     def member_of(self, volume_id: int) -> int | None:

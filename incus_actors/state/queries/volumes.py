@@ -164,16 +164,6 @@ def with_key(db: Reader, key: str) -> list[VolumeRow]:
     return [row for found in ids if (row := by_id(db, found[0])) is not None]
 
 
-def name_with(db: Reader, node_id: int, key: str, value: str) -> str:
-    """Return the name of the volume of a member that has this value for a key, "" if none has."""
-    found = db.scalar(
-        "SELECT v.name FROM storage_volumes v JOIN storage_volumes_config c ON c.storage_volume_id = v.id"
-        " WHERE v.node_id = ? AND c.key = ? AND c.value = ?",
-        (node_id, key, value),
-    )
-    return str(found or "")
-
-
 def only_for(db: Reader, row: VolumeRow) -> int | None:
     """Return the id of the project whose instance had this volume as its root disk before a takeover, None for any other volume. Projects
     may share their custom volumes, but never those."""

@@ -8,58 +8,72 @@ from typing import Any, cast
 
 import pytest
 from instance_kit import machines
-from state_kit import NOW, ScratchState, miscounted
+from state_kit import miscounted
 
 from incus_actors.actors.copies.losers import Losers
-from incus_actors.drivers.storage.specs import PoolSpec, VolumeSpec
+from incus_actors.drivers.storage.specs import VolumeSpec
+from incus_actors.errors import MemberError
 from incus_actors.model.instances import InstanceSource
+from incus_actors.model.phases import Phase
 from incus_actors.model.transaction import Statement, Transaction
 from incus_actors.model.volumes import VolumesPost
+from incus_actors.state.queries import volumes
+
+pytestmark = pytest.mark.skipif(os.geteuid() != 0, reason="volumes belong to root")
 
 
-async def test_it_is_kept_for_a_project_that_may_have_nothing_more(tmp_path: Any) -> None:
-    state = ScratchState(tmp_path)
-    state.sql("INSERT INTO projects (id, name) VALUES (2, 'p')")
-    for key, value in (("restricted", "true"), ("features.storage.volumes", "true"), ("user.actors.database", "1B")):
-        state.sql("INSERT INTO projects_config (project_id, key, value) VALUES (2, ?, ?)", key, value)
-    state.sql("INSERT INTO storage_pools (id, name, driver) VALUES (1, 'local', 'dir')")
-    state.sql("INSERT INTO storage_pools_nodes (storage_pool_id, node_id, state) VALUES (1, 1, 1)")
-    asked: list[object] = []
-
-    async def commit(transaction: Transaction) -> None:
-        outcome = state.run(transaction)
-        assert outcome.applied, outcome
-
-    async def ask(message: object, *, deadline_s: float) -> None:
-        assert host.leaving_volumes == {1}, "its row could be deleted before the files have come"
-        asked.append(message)
-
-    async def snapshots(_volume: object) -> list[str]:
-        return []
-
-    host = SimpleNamespace(
-        database=lambda: state.database,
-        member_id=lambda: 1,
-        location=lambda: "m1",
-        pool=lambda _name: SimpleNamespace(id=1),
-        clock_ns=lambda: 1_800_000_000 * 10**9,
-        now=lambda: NOW,
-        commit=commit,
-        leaving_volumes=set(),
-        storage={"dir": SimpleNamespace(snapshots=snapshots)},
-    )
-    losers = Losers(cast(Any, host), cast(Any, SimpleNamespace(ref=lambda _path: SimpleNamespace(ask=ask))))
-    record = SimpleNamespace(id=1, project="p", project_id=2, name="c1", location="m2", created_at=NOW)
-    await losers.keep(cast(Any, record), VolumeSpec(PoolSpec("local"), "c1", "p"), None)
-    assert state.database.scalar("SELECT name FROM storage_volumes").startswith("c1.lost-")
-    assert (len(asked), host.leaving_volumes) == (1, set())
-    assert miscounted(state.database) == []
-    more = Transaction((Statement("INSERT INTO profiles (name, project_id) VALUES ('q', 2)"),))
-    assert state.run(more).error.startswith("Reached maximum aggregate value")
-    state.close()
+@pytest.fixture
+async def one(tmp_path: Any) -> Any:
+    """A member with an instance "c1", whose root volume has a file "mine"."""
+    async with machines(tmp_path) as (found,):
+        await found.create("c1", source=InstanceSource(type="none"))
+        (found.volume("c1") / "mine").touch()
+        yield found
 
 
-@pytest.mark.skipif(os.geteuid() != 0, reason="volumes belong to root")
+async def keep(one: Any) -> None:
+    record = one.host.record(1)
+    await Losers(one.host, one.server.actors).keep(record, one.host.volume_of(record), None)
+
+
+def kept(one: Any) -> list[tuple[Phase | None, bool]]:
+    """Return of each custom volume its phase, and whether it has the file."""
+    place = one.volume("c1").parent.with_name("custom")
+    rows = volumes.volumes(one.host.database(), type_="custom")
+    assert all(row.name.startswith("c1.lost-") for row in rows)
+    return [(row.phase, (place / f"default_{row.name}/mine").exists()) for row in rows]
+
+
+async def test_it_is_kept_for_a_project_that_may_have_nothing_more(one: Any) -> None:
+    for key, value in (("restricted", "true"), ("user.actors.database", "1B")):
+        await one.execute("INSERT INTO projects_config (project_id, key, value) VALUES (1, ?, ?)", key, value)
+    await keep(one)
+    assert kept(one) == [(None, True)]
+    assert miscounted(one.host.database()) == []
+    with pytest.raises(MemberError, match="Reached maximum aggregate value"):
+        await one.host.commit(Transaction((Statement("INSERT INTO profiles (name, project_id) VALUES ('q', 1)"),)))
+
+
+@pytest.mark.parametrize("has_moved", [False, True])
+async def test_an_attempt_that_breaks_off_loses_nothing_and_leaves_no_empty_volume(
+    one: Any, monkeypatch: pytest.MonkeyPatch, has_moved: bool
+) -> None:
+    driver = one.host.storage["dir"]
+    rename = driver.rename_volume
+
+    async def breaks_off(old: VolumeSpec, new: VolumeSpec) -> None:
+        assert kept(one) == [(Phase.CREATING, False)], "its row could be deleted before the files have come"
+        if has_moved:
+            await rename(old, new)
+        raise OSError("broken off")
+
+    monkeypatch.setattr(driver, "rename_volume", breaks_off)
+    with pytest.raises(MemberError, match="broken off"):
+        await keep(one)
+    assert kept(one) == ([(None, True)] if has_moved else [])
+    assert (one.volume("c1") / "mine").exists() is not has_moved
+
+
 @pytest.mark.parametrize("is_gone", [False, True])
 async def test_attached_volumes_that_have_lost_their_names_do_not_stay_without_a_row(
     tmp_path: Any, is_gone: bool

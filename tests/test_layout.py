@@ -34,7 +34,7 @@ def test_no_two_errors_have_one_name() -> None:
 
 def test_public_names_are_words_of_the_field() -> None:
     """These once meant something that nobody would search for; `place` is left to placement."""
-    private = re.compile(r"(?:^|_)(?:witness|audience|last_words|making|following|join_standing|who|places?)(?:_|$)")
+    private = re.compile(r"(?:^|_)(?:witness|audience|last_words|making|following|standings?|who|places?)(?:_|$)")
     names = defined(r"^(?:class |(?:    )?(?:async )?def )([A-Za-z]\w*)") + [path.stem for path in MODULES]
     found = {name for name in names if private.search(re.sub(r"(?<=[a-z])(?=[A-Z])", "_", name).lower())}
     assert found <= {"place", "place_copy", "PlaceInstance", "in_one_place"}

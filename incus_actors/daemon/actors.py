@@ -172,8 +172,8 @@ def _protected(shared: Shared, host: Host, warnings: WarningService, volumes: Me
     holder = CopyHolder(host, losers, volumes.departure)
     copies = CopiesByPool(host, SharedPools(host, shared.actors), sender, holder)
     host.leases = keeper = LeaseKeeper(host, shared.actors, shared.drivers.lease_groups, copies)
-    host.exposed_s = lambda: sender.standings().exposed_s()
-    host.stuck_copies = lambda: sender.standings().stuck()
+    host.exposed_s = lambda: sender.status().exposed_s()
+    host.stuck_copies = lambda: sender.status().stuck()
     clocks = Comparison()
     keeper.clocks = lambda: clocks.differing(shared.heartbeats.clock_rates(), shared.consensus.status().leader)
 
@@ -197,8 +197,8 @@ def _heartbeat(
         mine = instance_counts(kept).get(member_id, 0)
         types = shared.drivers.instances.types
         hooks = tuple((hook.name, hook.kind, hook.deadline_ms, hook.refuses) for hook in shared.hooks.own())
-        standings = sender.standings()
-        copies = standings.exposed(), standings.stuck(), standings.confirmed()
+        copied = sender.status()
+        copies = copied.exposed(), copied.stuck(), copied.confirmed()
         return OwnFacts(member_id, status.applied, mine, mine, status.leader, status.disk_full, types, hooks, *copies)
 
     tick = gathered(lambda: shared.actors.ref(HEARTBEAT_PATH).tell(Tick()), SETTLE_S)

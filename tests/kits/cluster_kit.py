@@ -101,7 +101,7 @@ class LocalPeers:
         if path == WITHDRAW_PATH:
             return await other.cases.acceptance.withdraw(msgspec.convert(body, WithdrawRequest), applicant)
         if path == JOIN_STATUS_PATH:
-            return await other.cases.acceptance.standing(body["member_id"], applicant)
+            return await other.cases.acceptance.join_status(body["member_id"], applicant)
         if path == KEEP_PATH:
             return other.cases.certificate.keep(msgspec.convert(body, ClusterCertificatePut))
         if path == FETCH_PATH:

@@ -81,8 +81,8 @@ LEASES = (
         1,
         (
             f"{HOLDER}.is_bound",
-            "if standing is not None and standing.current:",
-            "if standing is not None and not all(self._stale(instance_id, t) for t in standing.current):",
+            "if ownership is not None and ownership.current:",
+            "if ownership is not None and not all(self._stale(instance_id, t) for t in ownership.current):",
         ),
     ),
     broken(
@@ -174,8 +174,8 @@ LEASES = (
         "L13",
         "a new owner runs an instance before it has begun",
         1,
-        (f"{HOLDER}.admit", "standing.owner != self.me or standing.given", "standing.owner != self.me"),
-        (f"{DAEMON}._look_after", "if standing.given:", "if standing.given and self._start(instance, standing):"),
+        (f"{HOLDER}.admit", "ownership.owner != self.me or ownership.given", "ownership.owner != self.me"),
+        (f"{DAEMON}._look_after", "if ownership.given:", "if ownership.given and self._start(instance, ownership):"),
         (f"{HOLDER}._too_old", "in current | promised)", "in (current | promised) - {self.me})"),
     ),
     broken(

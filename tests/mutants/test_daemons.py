@@ -45,7 +45,7 @@ SEEN_IN: list[tuple[Broken, Callable[[], None]]] = [
         by(
             "H-KEEP",
             "the old volume is touched before the other one has begun",
-            (f"{COPIES}._left_over", "standing is not None and standing.given", "False"),
+            (f"{COPIES}._left_over", "ownership is not None and ownership.given", "False"),
         ),
         partial(dies, "target", "given"),
     ),

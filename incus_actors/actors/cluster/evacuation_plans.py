@@ -165,10 +165,10 @@ class EvacuationPlans:
         """Return when an instance has begun where it went. Until then it may have to come back: nobody else need have its last writes.
         Raises NotFoundError if it is given to another member, MemberError after TRIES."""
         for _ in range(TRIES):
-            standing = leases.standing(self._host.database(), record.id)
-            if standing is None or not standing.given or not self.is_ours(work):
+            ownership = leases.ownership(self._host.database(), record.id)
+            if ownership is None or not ownership.given or not self.is_ours(work):
                 return
-            if standing.owner != record.node_id:
+            if ownership.owner != record.node_id:
                 raise NotFoundError("Instance not found")
             await asyncio.sleep(AGAIN_S)
         raise MemberError(f'"{record.location}" has not begun it')
@@ -323,8 +323,8 @@ class EvacuationPlans:
         return warnings.raise_warning(told, str(uuid.uuid4()), self._host.now())
 
     def _location(self, record: InstanceRecord) -> Location:
-        standing = leases.standing(self._host.database(), record.id)
-        return record.node_id, 0 if standing is None else standing.epoch
+        ownership = leases.ownership(self._host.database(), record.id)
+        return record.node_id, 0 if ownership is None else ownership.epoch
 
     async def _move(self, work: Work, record: InstanceRecord, target: int, *, origin: str = "") -> None:
         one = evacuee(self._host, record)

@@ -31,7 +31,7 @@ from incus_actors.consensus.commit import commit_if_current
 from incus_actors.domain.generations import is_forgotten, position
 from incus_actors.domain.instance_config import start_priority
 from incus_actors.domain.leases.flapping import Flapping
-from incus_actors.domain.leases.leases import LeaseState, Standing
+from incus_actors.domain.leases.leases import LeaseState, Ownership
 from incus_actors.domain.leases.planner import (
     Action,
     Asked,
@@ -166,16 +166,16 @@ class TakeoverActor(Actor):
         candidates: dict[int, Successor] = {}
         coming: dict[int, int] = {}
 
-        def best(instance_id: int, standing: Standing, members: Collection[int]) -> int | None:
+        def best(instance_id: int, ownership: Ownership, members: Collection[int]) -> int | None:
             if not candidates:
                 found = takeover_candidates(self._host.database(), status)
                 candidates.update({one.member_id: one for one in found})
-            home = standing.came_from if standing.given else 0
+            home = ownership.came_from if ownership.given else 0
             target = choose({home} & set(members), candidates, home=home)
             if target is None:
                 there = [member for member in members if member in candidates and candidates[member].able]
                 target = choose(
-                    furthest(there, self._reached.get((instance_id, standing.epoch), {})), candidates, coming
+                    furthest(there, self._reached.get((instance_id, ownership.epoch), {})), candidates, coming
                 )
             if target is not None:
                 coming[target] = coming.get(target, 0) + 1
@@ -229,7 +229,7 @@ class TakeoverActor(Actor):
             self._busy.discard(action)
             self._changed.set()
 
-    async def _compare(self, wanted_of: Mapping[int, Standing]) -> None:
+    async def _compare(self, wanted_of: Mapping[int, Ownership]) -> None:
         """Learn how far the copies of instances go that lose their member, where that matters: the newest is to go on, and none that
         has lost what it had confirmed (docs/ha.md R6). Raises ApiError."""
         candidates = takeover_candidates(self._host.database(), self._host.consensus().status())
@@ -237,11 +237,11 @@ class TakeoverActor(Actor):
         reached: dict[tuple[int, int], dict[int, tuple[int, int]]] = {}
         asked: dict[int, list[int]] = {}
         confirmed: dict[tuple[int, int], str] = {}
-        for owner in {standing.owner for standing in wanted_of.values() if not standing.given}:
+        for owner in {ownership.owner for ownership in wanted_of.values() if not ownership.given}:
             confirmed |= self._heartbeats.confirmed(owner)
-        for instance_id, standing in wanted_of.items():
-            reached[instance_id, standing.epoch] = {}
-            holders = (standing.current & there) - {standing.owner}
+        for instance_id, ownership in wanted_of.items():
+            reached[instance_id, ownership.epoch] = {}
+            holders = (ownership.current & there) - {ownership.owner}
             for member in holders:
                 if len(holders) > 1 or (instance_id, member) in confirmed:
                     asked.setdefault(member, []).append(instance_id)
@@ -260,12 +260,12 @@ class TakeoverActor(Actor):
         await asyncio.gather(*(ask(member, wanted) for member, wanted in asked.items()))
         self._reached.update(reached)
 
-    async def _distrust(self, instance_id: int, standing: Standing, member: int) -> None:
+    async def _distrust(self, instance_id: int, ownership: Ownership, member: int) -> None:
         """Nobody goes on with this copy by himself: `incus-actors ha recover --accept-loss` does."""
         _log.warning(
             "%s has lost what it had confirmed of instance %d: check its disk", self._name(member), instance_id
         )
-        kept = transactions.keep(instance_id, standing.owner, standing.epoch, member, self._host.now())
+        kept = transactions.keep(instance_id, ownership.owner, ownership.epoch, member, self._host.now())
         await self._commit(replace(kept, fence_term=self._term))
 
     async def _commit(self, transaction: Transaction) -> bool:
@@ -317,10 +317,10 @@ class TakeoverActor(Actor):
         await self._commit(plan_transactions.end(replace(plan, operation=""), term=self._term))
         return True
 
-    async def _give_again(self, action: GiveAgain, standing: Standing) -> None:
+    async def _give_again(self, action: GiveAgain, ownership: Ownership) -> None:
         instance_id, target = action.instance_id, action.target
-        if target != standing.came_from and (instance_id, action.epoch) not in self._reached:
-            await self._compare({instance_id: standing})
+        if target != ownership.came_from and (instance_id, action.epoch) not in self._reached:
+            await self._compare({instance_id: ownership})
             self._planner.postponed(raw_ms(), action, 0)  # the next look chooses by that
             return
         with self._host.database().snapshot() as snapshot:

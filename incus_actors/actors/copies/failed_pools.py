@@ -57,9 +57,9 @@ def _successors(host: Host, sender: CopySender, failed: Mapping[int, Path]) -> d
     """Return instance → who is to have it, chosen as the leader would if this member had died."""
     database = host.database()
     with database.snapshot() as snapshot:
-        standings = leases.state(snapshot).instances
-    bound = {one: standings[one].current for one in failed if one in standings}
-    ages = {(one, member): age_ms / 1000 for one, member, age_ms in sender.standings().exposed()}
+        ownerships = leases.state(snapshot).instances
+    bound = {one: ownerships[one].current for one in failed if one in ownerships}
+    ages = {(one, member): age_ms / 1000 for one, member, age_ms in sender.status().exposed()}
     chosen = rehearse(bound, [host.member_id()], takeover_candidates(database, host.consensus().status()), ages)
     return {one: target for one, target in chosen.items() if target is not None}
 

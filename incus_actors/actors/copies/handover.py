@@ -86,7 +86,7 @@ class Handover:
 
     def _said(self, record: InstanceRecord, member: int, unplaced: str) -> tuple[object, ...]:
         """Return the age of a member's copy in ms or -1, and what keeps it from following."""
-        rows = self._sender.standings().report()
+        rows = self._sender.status().report()
         return next((tuple(row[2:]) for row in rows if row[:2] == [record.id, member]), (-1, unplaced))
 
     async def _followed(self, record: InstanceRecord, member: int) -> None:

@@ -204,8 +204,8 @@ class CopyHolder:
             driver = host.storage[volume.pool.driver]
             if await on_pool(driver.has_volume, volume):
                 with host.database().snapshot() as snapshot:
-                    standing = leases.standing(snapshot, record.id)
-                if standing is not None and standing.came_from == host.member_id():
+                    ownership = leases.ownership(snapshot, record.id)
+                if ownership is not None and ownership.came_from == host.member_id():
                     return ""
                 await self._put_aside(record, volume)
             key = key_of(record.id, record.created_at)
@@ -246,11 +246,11 @@ class CopyHolder:
         if record is None or record.node_id == host.member_id():
             return ""
         with host.database().snapshot() as snapshot:
-            standing = leases.standing(snapshot, instance_id)
+            ownership = leases.ownership(snapshot, instance_id)
             rows = volume_queries.volumes(
                 snapshot, project_ids=[record.project_id], type_=record.type, name=record.name, node_id=host.member_id()
             )
-        if rows or (standing is not None and standing.given):
+        if rows or (ownership is not None and ownership.given):
             return ""  # it is about to come here, or nobody has begun it elsewhere
         volume = host.volume_of(record)
         driver = host.storage[volume.pool.driver]
@@ -408,8 +408,8 @@ class CopyHolder:
             rows = [row for row in leases.copies(self._host.database()) if row.instance_id == instance_id]
             if any(self._host.member_id() in (row.member_id, row.owner) for row in rows):
                 return
-            standing = leases.standing(self._host.database(), instance_id)
-            if standing is not None and standing.given and standing.came_from == self._host.member_id():
+            ownership = leases.ownership(self._host.database(), instance_id)
+            if ownership is not None and ownership.given and ownership.came_from == self._host.member_id():
                 return  # it was ours, and whoever begins it will want to send only the difference
             if await self._left_over(instance_id):
                 return

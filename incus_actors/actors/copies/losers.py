@@ -99,8 +99,8 @@ class Losers:
         return [name for name in disk_names if name not in known]
 
     def _life(self, record: InstanceRecord, volume: VolumeSpec) -> str:
-        standing = leases.standing(self._host.database(), record.id)
-        life = f"{record.id} {record.created_at} {0 if standing is None else standing.epoch}"
+        ownership = leases.ownership(self._host.database(), record.id)
+        life = f"{record.id} {record.created_at} {0 if ownership is None else ownership.epoch}"
         return f"{life} {volume.name}" if volume.kind == "custom" else life
 
     def _row(self, record: InstanceRecord, volume: VolumeSpec, project_id: int, since_s: float | None) -> NewVolume:

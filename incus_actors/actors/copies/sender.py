@@ -16,7 +16,7 @@ from typing import Any, Final
 
 from incus_actors.actors.copies.kept import LITTLE_BYTES, Kept, Sending, kept_snapshots, still_instance
 from incus_actors.actors.copies.messages import PATH, Follow, Have, Wanted
-from incus_actors.actors.copies.standings import Standings
+from incus_actors.actors.copies.status import CopyStatus
 from incus_actors.actors.host import Host
 from incus_actors.actors.instances.copies import attached_volumes, tied
 from incus_actors.actors.instances.disks import spec_of
@@ -83,9 +83,9 @@ class CopySender:
         """Return the volume of each instance that has copies."""
         return {instance_id: kept.volume for instance_id, kept in self._kept.items()}
 
-    def standings(self) -> Standings:
+    def status(self) -> CopyStatus:
         """Return how every copy of ours stands now."""
-        return Standings(self._kept, self._now(), raw_ms())
+        return CopyStatus(self._kept, self._now(), raw_ms())
 
     def applied(self) -> None:
         """Rows have changed."""

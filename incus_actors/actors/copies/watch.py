@@ -113,7 +113,7 @@ class ProtectionWatch:
         own = [record for record, _ in self._wanting().instances.values() if record.node_id == me]
         with self._host.database().snapshot() as snapshot:
             down = [record.id for record in own if self._is_down(snapshot, record)]
-        copies = self._sender.standings().report()
+        copies = self._sender.status().report()
         followed = {row[0] for row in copies}
         for record in own:
             if record.id not in followed:

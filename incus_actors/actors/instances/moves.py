@@ -246,8 +246,8 @@ class MovePlans:
         nothing was touched. What is left here is the next copy."""
         host, database = self._host, self._host.database()
         token = await host.leases.token() if self._has_or_gets_copy(record, to) else ""
-        standing = leases.standing(database, record.id)
-        if not token or standing is None:
+        ownership = leases.ownership(database, record.id)
+        if not token or ownership is None:
             return None
         volumes = going(database, record.id, to)
         await self._system.ref(ARRIVALS_PATH, to).ask(Expect(record.id, volume.pool.name), deadline_s=EXPECT_S)
@@ -261,7 +261,7 @@ class MovePlans:
         _log.info("instance %s is on member %d, which had a copy: %s", record.name, to, stopped)
         volumes = going(database, record.id, to)  # what was attached meanwhile goes, too, or nothing does
         return lease_transactions.give_willingly(
-            record.id, record.node_id, to, standing.epoch, token, host.now(), volumes
+            record.id, record.node_id, to, ownership.epoch, token, host.now(), volumes
         )
 
     def _has_or_gets_copy(self, record: InstanceRecord, to: int) -> bool:
@@ -356,8 +356,8 @@ def change_of(host: Host, record: InstanceRecord, devices: dict[str, dict[str, s
 
 def leave_behind(host: Host, record: InstanceRecord) -> Transaction:
     """Return what tells servers that are away that this name, in this project and pool, is no more: one of them may have had the instance before."""
-    standing = leases.standing(host.database(), record.id)
-    if standing is None or not standing.epoch:
+    ownership = leases.ownership(host.database(), record.id)
+    if ownership is None or not ownership.epoch:
         return NOTHING
     key = key_of(record.id, record.created_at)
     return lease_transactions.leave_behind(record.id, key, record.project, record.name)

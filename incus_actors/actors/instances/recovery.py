@@ -105,10 +105,10 @@ class Beginnings:
 
     async def _take(self, instance_id: int) -> None:
         record = self._host.record(instance_id)
-        standing = queries.standing(self._host.database(), record.id)
-        if standing is None or not standing.given:
+        ownership = queries.ownership(self._host.database(), record.id)
+        if ownership is None or not ownership.given:
             return  # a life before this one has begun it, or it came in another way
-        if standing.came_from != record.node_id:
+        if ownership.came_from != record.node_id:
             if lacking := await lacking_bridge(
                 record
             ):  # before it has begun: the leader can still choose another member
@@ -119,7 +119,7 @@ class Beginnings:
         began = time.monotonic()
         base = await self.copies.take(record)
         taken = time.monotonic()
-        begin = transactions.begin(record.id, record.node_id, standing.epoch, base, self._host.now())
+        begin = transactions.begin(record.id, record.node_id, ownership.epoch, base, self._host.now())
         await self._host.commit(await self._without_lost_snapshots(record, begin))
         took_ms, rest_ms = (taken - began) * 1e3, (time.monotonic() - taken) * 1e3
         _log.info("instance %s begins here: %.0f ms for its volume, %.0f ms to say so", record.name, took_ms, rest_ms)
@@ -182,15 +182,15 @@ class RecoveryPlans:
         host, target = self._host, int(work.details[TO])
         await ask_instance(self._system, work.subject_id, Settle())  # a start that was under way has made it run by now
         token, record = await host.leases.token(), host.record(work.subject_id)
-        standing = queries.standing(host.database(), record.id)
-        if not token or standing is None or target not in standing.current:
+        ownership = queries.ownership(host.database(), record.id)
+        if not token or ownership is None or target not in ownership.current:
             raise ConflictError("Its copy is not known to be current")
         volumes = going(host.database(), record.id, target)
         _log.warning("the disk of instance %s has failed: it goes to member %d", record.name, target)
         if host.status(record) is not RunStatus.STOPPED:
             await ask_instance(self._system, record.id, Stop(force=True, keep_power=True, by_plan=True))
         work.turn = target
-        return transactions.give_up(record.id, record.node_id, target, standing.epoch, token, volumes)
+        return transactions.give_up(record.id, record.node_id, target, ownership.epoch, token, volumes)
 
     async def _stay(self, work: Work) -> None:
         await resume_instance(self._system, work.subject_id)

@@ -200,8 +200,8 @@ class Holder(Struct):
 
     def is_bound(self, instance_id: int) -> bool:
         """Return whether somebody may take it over when we fall silent, now or by what is still undecided."""
-        standing = self._state.instances.get(instance_id)
-        if standing is not None and standing.current:
+        ownership = self._state.instances.get(instance_id)
+        if ownership is not None and ownership.current:
             return True
         return any(key[0] == instance_id for key in self._promised)
 
@@ -210,8 +210,8 @@ class Holder(Struct):
         found: dict[int, Line] = {}
         line = self._line()
         for instance_id, before in self.lines.items():
-            standing = self._state.instances.get(instance_id)
-            if standing is not None and (standing.owner != self.me or standing.given):
+            ownership = self._state.instances.get(instance_id)
+            if ownership is not None and (ownership.owner != self.me or ownership.given):
                 continue
             if instance_id in self._left:
                 continue  # it is ours again, but not what is here of it
@@ -228,8 +228,8 @@ class Holder(Struct):
 
     def _too_old(self, instance_id: int) -> bool:
         """Whether a copy that somebody may go on with, now or by what is still undecided, lacks too much."""
-        standing = self._state.instances.get(instance_id)
-        current = frozenset[int]() if standing is None else standing.current
+        ownership = self._state.instances.get(instance_id)
+        current = frozenset[int]() if ownership is None else ownership.current
         promised = {target for bound, target in self._promised if bound == instance_id}
         return any(self._stale(instance_id, target) for target in current | promised)
 
@@ -251,8 +251,8 @@ class Holder(Struct):
 
     def admit(self, instance_id: int, now: Moment) -> Line:
         """Return the line with which an instance may be started: the guard has it before anything runs. Raises NoLeaseError."""
-        standing = self._state.instances.get(instance_id)
-        if standing is not None and (standing.owner != self.me or standing.given):
+        ownership = self._state.instances.get(instance_id)
+        if ownership is not None and (ownership.owner != self.me or ownership.given):
             raise NoLeaseError("The instance is being taken over", given=True)
         if not self.certain:
             raise NoLeaseError("This member does not know yet what it may run")
@@ -309,10 +309,10 @@ class Holder(Struct):
         return [] if any(line.raw_ns > end.raw_ns for line in lines) else [Allow(self.token, self.lease_ms)]
 
     def _about(self, instance_id: int, now: Moment) -> list[Proposal]:
-        standing = self._state.instances.get(instance_id)
-        if standing is not None and (standing.owner != self.me or standing.given):
+        ownership = self._state.instances.get(instance_id)
+        if ownership is not None and (ownership.owner != self.me or ownership.given):
             return []
-        epoch, current = (0, frozenset[int]()) if standing is None else (standing.epoch, standing.current)
+        epoch, current = (0, frozenset[int]()) if ownership is None else (ownership.epoch, ownership.current)
         ages = self._ages.get(instance_id, {})
         found: list[Proposal] = [
             Keep(instance_id, epoch, target)

@@ -42,7 +42,7 @@ ACTING_MS: Final = 250  #: a guard freezes within this time behind a line
 ASKS: Final = 5
 
 
-class Standing(Struct, frozen=True):
+class Ownership(Struct, frozen=True):
     """An instance as the rows have it; without rows it has the default. `given`: its owner has not begun yet, and `came_from` is
     who had it before (0: nobody). `current`: who has a copy with which it may be taken over."""
 
@@ -58,7 +58,7 @@ class Standing(Struct, frozen=True):
         return self.came_from if self.given else self.owner
 
 
-class MemberStanding(Struct, frozen=True):
+class LeaseRecord(Struct, frozen=True):
     """A member as the rows have it. `token`: of the daemon whose proposals count; `longest_ms`: no lease of it is longer; `lost`: the
     leader gives its instances away, for the `losses`-th time."""
 
@@ -71,12 +71,12 @@ class MemberStanding(Struct, frozen=True):
 class LeaseState(Struct, frozen=True):
     """All rows at one index of the log. Instances that never had a copy are not in it."""
 
-    instances: Mapping[int, Standing] = field(default_factory=dict)
-    members: Mapping[int, MemberStanding] = field(default_factory=dict)
+    instances: Mapping[int, Ownership] = field(default_factory=dict)
+    members: Mapping[int, LeaseRecord] = field(default_factory=dict)
 
-    def member(self, member_id: int) -> MemberStanding:
+    def member(self, member_id: int) -> LeaseRecord:
         """Return what is known of a member."""
-        return self.members.get(member_id) or MemberStanding()
+        return self.members.get(member_id) or LeaseRecord()
 
 
 def waiting_ms(longest_ms: int) -> int:

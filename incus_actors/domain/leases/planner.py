@@ -12,7 +12,7 @@ from typing import Final, TypeAlias
 
 from msgspec import Struct, field
 
-from incus_actors.domain.leases.leases import ASKS, LeaseState, Standing, waiting_ms
+from incus_actors.domain.leases.leases import ASKS, LeaseState, Ownership, waiting_ms
 
 AGAIN_MS: Final = 300  #: until something is proposed again that has not happened
 HEARD_MS: Final = 1000  #: who has asked within this time is there
@@ -83,7 +83,7 @@ class GiveAgain(Struct, frozen=True):
 
 Action: TypeAlias = Bar | MakeSure | Unbar | Lose | TakeBack | Give | GiveAgain
 #: (instance, where it is, who may have it) → the best of them, or None: nobody now
-Choose: TypeAlias = Callable[[int, Standing, Collection[int]], int | None]
+Choose: TypeAlias = Callable[[int, Ownership, Collection[int]], int | None]
 
 
 def still_booting(unheard: Collection[int], uptimes_s: Iterable[float], grace_ms: int) -> Collection[int]:
@@ -118,9 +118,9 @@ class Planner(Struct):
         """Return what is to be done now. `stuck`: instances that were given to somebody who doesn't begin; `booting`: members that keep theirs
         for now, as if they had none."""
         bound: dict[int, list[int]] = {}
-        for instance_id, standing in state.instances.items():
-            if standing.current and not standing.given and standing.owner not in {self.me, *booting}:
-                bound.setdefault(standing.owner, []).append(instance_id)
+        for instance_id, ownership in state.instances.items():
+            if ownership.current and not ownership.given and ownership.owner not in {self.me, *booting}:
+                bound.setdefault(ownership.owner, []).append(instance_id)
         for member in list(self._seen_ms):
             if member not in bound and member not in self._barred:
                 del self._seen_ms[member]
@@ -161,21 +161,21 @@ class Planner(Struct):
             return self._once(now_ms, Lose(member, barred.losses))
         given: list[Action] = []
         for instance_id in bound:
-            standing = state.instances[instance_id]
-            target = choose(instance_id, standing, standing.current - {member, *self._barred})
+            ownership = state.instances[instance_id]
+            target = choose(instance_id, ownership, ownership.current - {member, *self._barred})
             if target is not None:
-                given += self._once(now_ms, Give(instance_id, member, target, standing.epoch, barred.losses))
+                given += self._once(now_ms, Give(instance_id, member, target, ownership.epoch, barred.losses))
         return given
 
     def _again(self, now_ms: int, state: LeaseState, choose: Choose, stuck: Collection[int]) -> list[Action]:
         found: list[Action] = []
-        for instance_id, standing in state.instances.items():
-            if not standing.given or (instance_id not in stuck and standing.owner not in self._barred):
+        for instance_id, ownership in state.instances.items():
+            if not ownership.given or (instance_id not in stuck and ownership.owner not in self._barred):
                 continue
-            others = (standing.current | {standing.came_from}) - {0, standing.owner, *self._barred}
-            target = choose(instance_id, standing, others) if others else None
+            others = (ownership.current | {ownership.came_from}) - {0, ownership.owner, *self._barred}
+            target = choose(instance_id, ownership, others) if others else None
             if target is not None:
-                found += self._once(now_ms, GiveAgain(instance_id, standing.owner, target, standing.epoch))
+                found += self._once(now_ms, GiveAgain(instance_id, ownership.owner, target, ownership.epoch))
         return found
 
     def rest_ms(self, now_ms: int, state: LeaseState) -> int:

@@ -25,7 +25,7 @@ from incus_actors.model.cluster import AcceptAnswer, AcceptRequest, JoinStatus, 
 from incus_actors.security import certificates
 from incus_actors.services.cluster import addresses
 from incus_actors.services.cluster.clustering import check_member_name
-from incus_actors.services.cluster.join_status import standing
+from incus_actors.services.cluster.join_status import join_status
 from incus_actors.services.cluster.join_tokens import JoinTokens
 from incus_actors.state.queries import cluster as queries
 from incus_actors.state.queries.certificates import is_server
@@ -144,9 +144,9 @@ class AcceptService:
         trusted = is_server(self._database, wish.fingerprint, wish.name)
         return msgspec.structs.replace(wish, token_uuid="") if trusted else wish
 
-    async def standing(self, member_id: int, applicant: Applicant) -> JoinStatus:
+    async def join_status(self, member_id: int, applicant: Applicant) -> JoinStatus:
         """Tell a server whether it is still joining. Raises UnavailableError."""
-        return await standing(self._consensus, self._database, member_id, applicant.fingerprint)
+        return await join_status(self._consensus, self._database, member_id, applicant.fingerprint)
 
     async def withdraw(self, request: WithdrawRequest, applicant: Applicant) -> None:
         """Undo an acceptance at the wish of the server that was accepted. Raises ForbiddenError, ApiError."""

@@ -26,7 +26,7 @@ JOIN_STATUS_PATH: Final = "/internal/cluster/standing"
 ASK_S: Final = 5.0
 
 
-async def standing(consensus: Consensus, database: Reader, member_id: int, fingerprint: str) -> JoinStatus:
+async def join_status(consensus: Consensus, database: Reader, member_id: int, fingerprint: str) -> JoinStatus:
     """Return whether the server with this certificate is, or is becoming, member `member_id`; linearizable.
 
     Who has no server certificate in the trust store hears "no", whatever it asks. Raises UnavailableError.

@@ -199,10 +199,10 @@ class InstanceService:
 
     async def check_ours(self, instance_id: int) -> None:
         """Raise ApiError if others may be running an instance by now: what is written here then is lost."""
-        standing = leases.standing(self._host.database(), instance_id)
-        if standing is not None and standing.current:
+        ownership = leases.ownership(self._host.database(), instance_id)
+        if ownership is not None and ownership.current:
             await self._host.consensus().read_barrier(timeout_s=CONTACT_S)
-        if standing is not None and standing.owner != self._host.member_id():
+        if ownership is not None and ownership.owner != self._host.member_id():
             raise NotFoundError("Instance not found")
 
     def location(self, project: str, name: str) -> InstanceLocation:

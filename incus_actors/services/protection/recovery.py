@@ -19,7 +19,7 @@ from incus_actors.actors.host import Host
 from incus_actors.actors.instances.recovery import begin_elsewhere, is_unfinished
 from incus_actors.actors.runtime.system import ActorSystem
 from incus_actors.domain.generations import is_forgotten, position
-from incus_actors.domain.leases.leases import Standing, waiting_ms
+from incus_actors.domain.leases.leases import Ownership, waiting_ms
 from incus_actors.domain.leases.settings import behind_ms
 from incus_actors.domain.members import MemberState
 from incus_actors.errors import ApiError, BadRequestError, ConflictError, NotFoundError
@@ -56,8 +56,8 @@ class RecoveryService:
 
     async def outlook(self, project: str, name: str, target: str = "") -> Outlook:
         """Return what `recover` would do. Raises NotFoundError, BadRequestError with what to do instead."""
-        record, standing = self._found(project, name)
-        silent_s = self._silent_s(record, standing)
+        record, ownership = self._found(project, name)
+        silent_s = self._silent_s(record, ownership)
         held = await self._holders(record)
         names = {facts.id: facts.name for facts in cluster.members(self._host.database())}
         if target and target not in names.values():
@@ -78,7 +78,7 @@ class RecoveryService:
         """Have it begun on the member that has the newest copy, or on `target`; return when it has. Raises as `outlook`, and
         BadRequestError when more than usual would be lost and nobody accepts that."""
         found = await self.outlook(project, name, target)
-        record, standing = self._found(project, name)
+        record, ownership = self._found(project, name)
         generations = self._host.generations(self._host.volume_of(record).pool)
         every_ms = 0 if generations is None else generations.every_ms
         most_ms = behind_ms(record.expanded_config, config.global_config(self._host.database()), every_ms)
@@ -90,7 +90,7 @@ class RecoveryService:
         goes_to = cluster.member_id(self._host.database(), found.goes_to) or 0
         await self._end_plan(record)
         volumes = going(self._host.database(), record.id, goes_to)
-        given = transactions.give_by_hand(record.id, record.node_id, goes_to, standing.epoch, volumes)
+        given = transactions.give_by_hand(record.id, record.node_id, goes_to, ownership.epoch, volumes)
         busy = ConflictError("Somebody else has changed the instance's place meanwhile, try again")
         refusals = dict.fromkeys((transactions.MINE, transactions.LOSSES, "placement", "pool"), busy)
         await self._host.commit(
@@ -101,14 +101,14 @@ class RecoveryService:
 
     # --- may it be? -----------------------------------------------------------------------------------------
 
-    def _found(self, project: str, name: str) -> tuple[InstanceRecord, Standing]:
+    def _found(self, project: str, name: str) -> tuple[InstanceRecord, Ownership]:
         with self._host.database().snapshot() as snapshot:
             record = queries.find(snapshot, project, name)
             if record is None:
                 raise NotFoundError("Instance not found")
-            return record, leases.standing(snapshot, record.id) or Standing(record.node_id)
+            return record, leases.ownership(snapshot, record.id) or Ownership(record.node_id)
 
-    def _silent_s(self, record: InstanceRecord, standing: Standing) -> float:
+    def _silent_s(self, record: InstanceRecord, ownership: Ownership) -> float:
         """Return for how long its member has said nothing. Raises BadRequestError if it is there, or the cluster is at it."""
         database, me = self._host.database(), self._host.member_id()
         silent_s = self._heartbeats.sighting(record.node_id, me).age_s
@@ -121,12 +121,12 @@ class RecoveryService:
                 f'Cluster member "{record.location}" is there, and has the instance:'
                 f' "incus move {record.name} --target MEMBER" takes it elsewhere'
             )
-        if standing.given:
+        if ownership.given:
             raise BadRequestError("The instance is being taken over")
         there = self._there()
-        if standing.current & there.keys():
+        if ownership.current & there.keys():
             raise BadRequestError("The instance is taken over by itself: that takes a few seconds")
-        if standing.current and not state.member(record.node_id).lost:
+        if ownership.current and not state.member(record.node_id).lost:
             raise BadRequestError(
                 "It isn't certain yet that its member runs nothing any more: try again in a few seconds"
             )

@@ -10,7 +10,7 @@ from typing import Any
 
 from msgspec import Struct
 
-from incus_actors.domain.leases.leases import SHARED, LeaseState, MemberStanding, Standing
+from incus_actors.domain.leases.leases import SHARED, LeaseRecord, LeaseState, Ownership
 from incus_actors.state.reader import Reader, has_table
 from incus_actors.state.transactions.storage import LEFT_PREFIX
 
@@ -36,25 +36,25 @@ def state(db: Reader) -> LeaseState:
     ):
         current.setdefault(instance_id, set()).add(node_id)
     return LeaseState(
-        instances={row[0]: _standing(row, current.get(row[0], ())) for row in db.query(f"{_INSTANCES} ORDER BY i.id")},
+        instances={row[0]: _ownership(row, current.get(row[0], ())) for row in db.query(f"{_INSTANCES} ORDER BY i.id")},
         members={
-            row[0]: MemberStanding(row[1], row[2], bool(row[3]), row[4])
+            row[0]: LeaseRecord(row[1], row[2], bool(row[3]), row[4])
             for row in db.query("SELECT node_id, token, longest_ms, lost, losses FROM ha_members ORDER BY node_id")
         },
     )
 
 
-def standing(db: Reader, instance_id: int) -> Standing | None:
+def ownership(db: Reader, instance_id: int) -> Ownership | None:
     """Return who may run one instance, None if nothing is known of it: as `state` has it, without all the others."""
     if not there(db):
         return None
     current = db.query("SELECT node_id FROM ha_copies WHERE state = 'current' AND instance_id = ?", (instance_id,))
     rows = db.query(f"{_INSTANCES} AND i.id = ?", (instance_id,))
-    return _standing(rows[0], (row[0] for row in current)) if rows else None
+    return _ownership(rows[0], (row[0] for row in current)) if rows else None
 
 
-def _standing(row: Sequence[Any], current: Iterable[int]) -> Standing:
-    return Standing(row[1], row[2], row[3] == "given", row[4], frozenset(current))
+def _ownership(row: Sequence[Any], current: Iterable[int]) -> Ownership:
+    return Ownership(row[1], row[2], row[3] == "given", row[4], frozenset(current))
 
 
 class CopyRow(Struct, frozen=True):

@@ -95,7 +95,7 @@ async def test_an_instance_outlives_its_member(tmp_path: Path) -> None:
 
         def bound() -> bool:
             found = leases.state(leader.database).instances
-            return sum(standing.owner == own and len(standing.current) == 2 for standing in found.values()) == 2
+            return sum(ownership.owner == own and len(ownership.current) == 2 for ownership in found.values()) == 2
 
         await until(bound)
         assert guarded.says("c1") == "THAWED"

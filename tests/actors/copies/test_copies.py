@@ -110,7 +110,7 @@ async def test_a_copy_follows_begins_elsewhere_and_is_followed_by_the_old_one(tm
         await until(lambda: follows(second))
         sent = owner.storage.generations.sent
         assert [before for _, before in sent] == ["", sent[0][0]], "nothing travels while nothing changes"
-        await until(lambda: protections[first].sender.standings().confirmed() == ((1, second, sent[1][0]),))
+        await until(lambda: protections[first].sender.status().confirmed() == ((1, second, sent[1][0]),))
 
         target = leader.server.identity.location
         seldom = {"user.actors.ha": "copy", "user.actors.ha.targets": f"{target}, @none", "user.actors.ha.aim": "1h"}
@@ -291,13 +291,13 @@ async def test_what_has_grown_on_its_way_is_not_taken_from_a_tenant(tmp_path: Pa
             await moves.move(moves.to_member(1, there), ignore)
         await owner.create("copied", config={"user.actors.ha": "copy"}, devices=root, start=True)
         await until(lambda: weighed and weighed[0] not in generations_of(other))
-        assert not protections[0].sender.standings().confirmed()
+        assert not protections[0].sender.status().confirmed()
 
         held[0], kept[0] = 64 << 20, 2 << 30
         with pytest.raises(MemberError, match="still take more space"):
             await moves.move(moves.to_member(1, there), ignore)
         kept[0] = 0
         await moves.move(moves.to_member(1, there), ignore)
-        await until(lambda: protections[0].sender.standings().confirmed())
+        await until(lambda: protections[0].sender.status().confirmed())
         for protection in protections:
             protection.close()

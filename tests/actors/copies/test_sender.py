@@ -163,9 +163,9 @@ def test_what_went_wrong_before_is_not_told_of_a_copy_that_comes() -> None:
     sender = with_copies(1)
     kept = sender._kept[1]
     kept.chain.failed(2, "it can't be reached", 0)
-    told = [sender.standings().report()[0][3]]
+    told = [sender.status().report()[0][3]]
     kept.chain.followers[2].sending, kept.bytes = kept.chain.pending(2), 1 << 20
-    told.append(sender.standings().report()[0][3])
+    told.append(sender.status().report()[0][3])
     assert told == ["it can't be reached", ""]
 
 

@@ -12,7 +12,7 @@ import pytest
 from incus_actors.actors.instances import recovery
 from incus_actors.actors.instances.recovery import Beginnings
 from incus_actors.actors.leases.keeper import LeaseKeeper
-from incus_actors.domain.leases.leases import Standing
+from incus_actors.domain.leases.leases import Ownership
 from incus_actors.drivers.base import RunStatus
 from incus_actors.state.queries import instances, leases
 
@@ -81,7 +81,7 @@ async def test_its_earlier_life_ends_before_it_begins(
 ) -> None:
     """Unless nobody else has begun it: then it goes on."""
     here = Here()
-    monkeypatch.setattr(leases, "standing", lambda _db, _id: Standing(1, 3, given=True, came_from=came_from))
+    monkeypatch.setattr(leases, "ownership", lambda _db, _id: Ownership(1, 3, given=True, came_from=came_from))
     monkeypatch.setattr(recovery.snapshots, "snapshots", lambda _db, _ids: {})
 
     async def resumed(_system: object, _id: int) -> None:

@@ -6,14 +6,14 @@ import pytest
 
 from incus_actors.clock import Moment
 from incus_actors.domain.leases.holder import Holder, Keep, MakeCurrent, NoLeaseError
-from incus_actors.domain.leases.leases import LeaseState, MemberStanding, Standing
+from incus_actors.domain.leases.leases import LeaseRecord, LeaseState, Ownership
 
 NOW = Moment(10**12, 10**12)
 FRESH, OLD = {7: {2: 100}}, {7: {2: 9_000}}
 
 
 def rows(*current: int) -> LeaseState:
-    return LeaseState({7: Standing(1, current=frozenset(current))}, {1: MemberStanding("t")})
+    return LeaseState({7: Ownership(1, current=frozenset(current))}, {1: LeaseRecord("t")})
 
 
 def holder(state: LeaseState) -> Holder:
@@ -55,12 +55,12 @@ def test_a_copy_that_may_still_become_current_counts_as_one():
 def test_what_others_have_begun_does_not_go_on_when_it_is_given_back():
     one = holder(rows())
     assert one.admit(7, NOW) is None
-    member = {1: MemberStanding("t")}
-    one.observe(LeaseState({7: Standing(2, 1, given=True, came_from=1)}, member), 6)
+    member = {1: LeaseRecord("t")}
+    one.observe(LeaseState({7: Ownership(2, 1, given=True, came_from=1)}, member), 6)
     assert one.foreign() == [], "nobody has begun it"
-    one.observe(LeaseState({7: Standing(1, 3, given=True, came_from=2)}, member), 7)
+    one.observe(LeaseState({7: Ownership(1, 3, given=True, came_from=2)}, member), 7)
     assert one.foreign() == [7], "2 had begun it, also if we never saw that"
-    one.observe(LeaseState({7: Standing(1, 3, current=frozenset({2}))}, member), 8)
+    one.observe(LeaseState({7: Ownership(1, 3, current=frozenset({2}))}, member), 8)
     one.copies(FRESH, may_bind=True)
     assert (one.foreign(), one.changes()) == ([7], {}), "it is ours again, and its old life has no line"
     with pytest.raises(NoLeaseError, match="has not ended yet"):
@@ -76,13 +76,13 @@ def test_what_was_asked_before_leases_became_shorter_is_good_for_no_longer_one_a
     assert one.admit(7, NOW) == NOW.plus(3_000)
     under_way, state = one.ticket(), rows(2)
     for index, longest_ms in ((6, 1_000), (7, 2_000)):
-        one.observe(LeaseState(state.instances, {1: MemberStanding("t", longest_ms)}), index)
+        one.observe(LeaseState(state.instances, {1: LeaseRecord("t", longest_ms)}), index)
         assert one.changes() == {7: NOW.plus(1_000)}
     one.proven(under_way, 7, NOW.plus(10))
-    one.observe(LeaseState(state.instances, {1: MemberStanding("t", 2_000)}), 7)
+    one.observe(LeaseState(state.instances, {1: LeaseRecord("t", 2_000)}), 7)
     assert one.changes() == {7: NOW.plus(1_010)}
     one.proven(one.ticket(), 7, NOW.plus(20))
-    one.observe(LeaseState(state.instances, {1: MemberStanding("t", 2_000)}), 7)
+    one.observe(LeaseState(state.instances, {1: LeaseRecord("t", 2_000)}), 7)
     assert one.changes() == {7: NOW.plus(2_020)}
 
 
@@ -91,7 +91,7 @@ def test_a_member_asks_for_no_proofs_once_nothing_is_bound_any_more():
     assert not one.idle
     one.observe(rows(), 6)
     assert one.idle
-    one.observe(LeaseState(members={1: MemberStanding("t", lost=True)}), 7)
+    one.observe(LeaseState(members={1: LeaseRecord("t", lost=True)}), 7)
     assert not one.idle, "it is taken back only when it asks"
-    one.observe(LeaseState(members={1: MemberStanding("of the daemon before")}), 8)
+    one.observe(LeaseState(members={1: LeaseRecord("of the daemon before")}), 8)
     assert not one.idle

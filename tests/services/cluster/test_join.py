@@ -283,10 +283,10 @@ async def test_who_waits_hears_that_it_is_still_joining_and_strangers_hear_nothi
     await kill_at(second, first, "confirming", monkeypatch)
     own = second.cases.bootstrap.server_certificate()
     applicant = Applicant(own.fingerprint, own.certificate_pem, None)
-    assert (await first.cases.acceptance.standing(2, applicant)).known
-    assert not (await first.cases.acceptance.standing(1, applicant)).known
+    assert (await first.cases.acceptance.join_status(2, applicant)).known
+    assert not (await first.cases.acceptance.join_status(1, applicant)).known
     stranger = Applicant("0" * 64, own.certificate_pem, None)
-    assert not (await first.cases.acceptance.standing(2, stranger)).known
+    assert not (await first.cases.acceptance.join_status(2, stranger)).known
 
 
 async def _nothing(_step: object) -> None:

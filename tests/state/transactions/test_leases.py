@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 from state_kit import NOW, ScratchState
 
-from incus_actors.domain.leases.leases import MemberStanding, Standing
+from incus_actors.domain.leases.leases import LeaseRecord, Ownership
 from incus_actors.state.queries import leases as queries
 from incus_actors.state.transactions import leases as tx
 
@@ -50,8 +50,8 @@ def bind(state, target: int = 3) -> None:
     assert not said(state.run(tx.make_current(C1, 2, 0, "t", target, NOW)))
 
 
-def standing(state) -> Standing:
-    found = queries.standing(state.database, C1)
+def ownership(state) -> Ownership:
+    found = queries.ownership(state.database, C1)
     assert found == queries.state(state.database).instances[C1]
     return found
 
@@ -60,16 +60,16 @@ def test_only_the_present_daemon_of_the_owner_binds(state):
     assert not queries.engaged(state.database, 2)
     assert said(state.run(tx.make_current(C1, 2, 0, "t", 3, NOW))) == tx.TOKEN
     bind(state)
-    assert standing(state) == Standing(2, current=frozenset({3}))
+    assert ownership(state) == Ownership(2, current=frozenset({3}))
     assert queries.engaged(state.database, 2)
     assert said(state.run(tx.exchange_token(2, "", "late", 3000))) == tx.TOKEN
     assert not said(state.run(tx.exchange_token(2, "t", "u", 9000)))
     assert said(state.run(tx.make_current(C1, 2, 0, "t", 1, NOW))) == tx.TOKEN
     assert said(state.run(tx.allow(2, "t", 8000))) == tx.TOKEN
     assert not said(state.run(tx.allow(2, "u", 8000)))
-    assert queries.state(state.database).member(2) == MemberStanding("u", 8000)
+    assert queries.state(state.database).member(2) == LeaseRecord("u", 8000)
     assert not said(state.run(tx.keep(C1, 2, 0, 3, NOW)))
-    assert not standing(state).current
+    assert not ownership(state).current
 
 
 def test_a_lost_member_s_instance_goes_to_who_has_a_copy_and_begins_there(state):
@@ -80,7 +80,7 @@ def test_a_lost_member_s_instance_goes_to_who_has_a_copy_and_begins_there(state)
     assert said(state.run(tx.give_of_lost(C1, 2, 1, 0, 0, 1))) == "copy"
     assert said(state.run(tx.give_of_lost(C1, 2, 3, 0, 0, 2))) == "fence"
     assert not said(state.run(tx.give_of_lost(C1, 2, 3, 0, 0, 1)))
-    assert standing(state) == Standing(3, 1, given=True, came_from=2, current=frozenset({3}))
+    assert ownership(state) == Ownership(3, 1, given=True, came_from=2, current=frozenset({3}))
     assert state.database.scalar("SELECT node_id FROM storage_volumes WHERE name = 'c1'") == 3
     origin = "SELECT value FROM instances_config WHERE key = 'volatile.evacuate.origin'"
     assert state.database.scalar(origin) == "m2"
@@ -88,7 +88,7 @@ def test_a_lost_member_s_instance_goes_to_who_has_a_copy_and_begins_there(state)
     assert not said(state.run(tx.give_again(C1, 3, 2, 1, 1)))  # the old owner is back before anybody has begun
     assert said(state.run(tx.begin(C1, 3, 1, "", NOW))) == tx.MINE
     assert not said(state.run(tx.begin(C1, 2, 2, "3.7", NOW)))
-    assert standing(state) == Standing(2, 2)
+    assert ownership(state) == Ownership(2, 2)
     assert said(state.run(tx.give_again(C1, 2, 3, 2, 1))) == tx.MINE
 
 
@@ -99,14 +99,14 @@ def test_a_decision_of_before_the_return_comes_too_late(state):
     assert said(state.run(tx.take_back(2, 0, 1))) == tx.LOSSES
     assert not said(state.run(tx.lose(2, 1, 1)))
     assert said(state.run(tx.give_of_lost(C1, 2, 3, 0, 0, 1))) == tx.LOSSES
-    assert standing(state).owner == 2
+    assert ownership(state).owner == 2
 
 
 def test_an_owner_gives_away_what_he_has_stopped(state):
     bind(state)
     assert said(state.run(tx.give_willingly(C1, 2, 1, 0, "old", NOW))) == tx.TOKEN
     assert not said(state.run(tx.give_willingly(C1, 2, 1, 0, "t", NOW)))
-    assert standing(state) == Standing(1, 1, given=True, came_from=2, current=frozenset({1, 2, 3}))
+    assert ownership(state) == Ownership(1, 1, given=True, came_from=2, current=frozenset({1, 2, 3}))
     assert said(state.run(tx.make_current(C1, 2, 0, "t", 3, NOW))) == tx.MINE
 
 
@@ -116,7 +116,7 @@ def test_a_promise_from_before_a_move_does_not_count_after_the_way_back(state):
         for statement in tx.leave(C1, owner):
             state.sql(statement.sql, *statement.parameters)
         state.sql("UPDATE instances SET node_id = ? WHERE id = ?", to, C1)
-    assert standing(state) == Standing(2, 1)
+    assert ownership(state) == Ownership(2, 1)
     assert said(state.run(tx.make_current(C1, 2, 0, "t", 3, NOW))) == tx.MINE
 
 

@@ -144,7 +144,7 @@ class BtrfsGenerations:
                 problems += await self._take_nested(pool, *special.pop())
                 await until_special()
         except commands.CommandError as error:
-            problems.append(_last_words(error))
+            problems.append(_last_line(error))
         except BaseException:
             await in_thread(_settled, directory, names)
             raise
@@ -173,7 +173,7 @@ class BtrfsGenerations:
                 await in_thread(nested.sweep_pieces)
                 if not isinstance(error, commands.CommandError):
                     raise
-                return [_last_words(error)]
+                return [_last_line(error)]
         return []
 
     @contextlib.asynccontextmanager
@@ -235,7 +235,7 @@ class BtrfsGenerations:
         await storage.limit(pool, path, storage.quota(volume))  # it has none by itself, or one of long ago
 
 
-def _last_words(error: commands.CommandError) -> str:
+def _last_line(error: commands.CommandError) -> str:
     return error.stderr.strip().splitlines()[-1] if error.stderr.strip() else str(error)
 
 

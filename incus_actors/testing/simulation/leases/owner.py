@@ -26,7 +26,7 @@ from incus_actors.domain.leases.holder import (
     NoLeaseError,
     Proposal,
 )
-from incus_actors.domain.leases.leases import LeaseState, Standing
+from incus_actors.domain.leases.leases import LeaseState, Ownership
 from incus_actors.domain.leases.planner import (
     Asked,
     Bar,
@@ -92,10 +92,10 @@ class Daemon:
         applied = self.box.disk.machine.index
         return self.world.book.states[applied], applied
 
-    def _owner_of(self, instance: int) -> Standing:
+    def _owner_of(self, instance: int) -> Ownership:
         """Return an instance's row, also of one that no copy was ever made of."""
         state, applied = self._state()
-        return state.instances.get(instance) or Standing(self.world.book.owners[applied][instance])
+        return state.instances.get(instance) or Ownership(self.world.book.owners[applied][instance])
 
     def propose(self, transaction: Transaction, told: Told, late_us: int = 0) -> None:
         """Propose, and tell the main loop what came of it: "applied", "conflict" or "unknown"."""
@@ -183,8 +183,8 @@ class Daemon:
                     "H-LENGTH", f"member {box.id} gives instance {instance} a longer line than allowed"
                 )
             ends_us = world.now_us + (line.raw_ns - now.raw_ns) // 1_000
-            standing = state.instances.get(instance)
-            for target in () if standing is None else standing.current:
+            ownership = state.instances.get(instance)
+            for target in () if ownership is None else ownership.current:
                 lacks_ms = (ends_us - world.copies[instance].get(target, 0)) // 1_000
                 if lacks_ms > world.limit_ms - MARGIN_MS + SLACK_MS:
                     raise ViolationError(
@@ -246,38 +246,38 @@ class Daemon:
 
     def _look_after(self, instance: int) -> None:
         """Start what should run here, begin what was given to us; at times a user stops it or sends it away."""
-        box, rng, standing = self.box, self.rng, self._owner_of(instance)
-        if standing.owner != box.id:
+        box, rng, ownership = self.box, self.rng, self._owner_of(instance)
+        if ownership.owner != box.id:
             self.moving.pop(instance, None)
             return
         if instance in self.moving:
             token, epoch = self.moving[instance]
-            if epoch != standing.epoch or (self.holder.settled and token != self.holder.token):
+            if epoch != ownership.epoch or (self.holder.settled and token != self.holder.token):
                 del self.moving[instance]  # it went and came back, or the proposal can no longer apply
             return
-        if standing.given:
+        if ownership.given:
             if instance not in self.ending and rng.random() < 0.5:
-                begin = transactions.begin(instance, box.id, standing.epoch, "", NOW)
+                begin = transactions.begin(instance, box.id, ownership.epoch, "", NOW)
                 self.propose(begin, lambda _outcome, _index: None)
             return
         if instance in self.starting or self.telling:
             return
         if instance not in box.containers:
-            self._start(instance, standing)
-        elif self.world.restless and self._is_bad_moment(instance, standing):
-            self.restarted.add((instance, standing.epoch))
+            self._start(instance, ownership)
+        elif self.world.restless and self._is_bad_moment(instance, ownership):
+            self.restarted.add((instance, ownership.epoch))
             self._kill(instance)
         elif self.world.chaos and self.holder.settled and rng.random() < 0.015:
             self._kill(instance)  # a user's restart
         elif self.world.chaos and self.holder.settled and rng.random() < 0.002:
-            self._send_away(instance, standing)
+            self._send_away(instance, ownership)
 
-    def _is_bad_moment(self, instance: int, standing: Standing) -> bool:
+    def _is_bad_moment(self, instance: int, ownership: Ownership) -> bool:
         """Whether nobody has a current copy yet, and somebody is about to: once for each owner that is when a user restarts it."""
-        fresh = not standing.current and (instance, standing.epoch) not in self.restarted
+        fresh = not ownership.current and (instance, ownership.epoch) not in self.restarted
         return fresh and self.holder.settled and self.world.promises.under_way(instance, self.holder.token)
 
-    def _start(self, instance: int, standing: Standing) -> None:
+    def _start(self, instance: int, ownership: Ownership) -> None:
         try:
             line = self.holder.admit(instance, self.box.moment())
         except NoLeaseError:
@@ -287,7 +287,7 @@ class Daemon:
         def program() -> None:
             """What was started to start it; it lives on when the daemon dies, and finds a frozen group if it comes late."""
             if instance in self.starting or line is not None:
-                self.box.run(instance, standing.epoch)
+                self.box.run(instance, ownership.epoch)
             self.starting.discard(instance)
 
         def begin() -> None:
@@ -309,11 +309,11 @@ class Daemon:
         self.telling = True  # the guard is told one thing after the other
         self.box.main(self.rng.choice((0, 500)), begin)
 
-    def _send_away(self, instance: int, standing: Standing) -> None:
+    def _send_away(self, instance: int, ownership: Ownership) -> None:
         """A planned move: it is stopped first, and not started here before we know what became of the proposal."""
         self._kill(instance)
         token = self.holder.token
-        sent = self.moving[instance] = token, standing.epoch
+        sent = self.moving[instance] = token, ownership.epoch
         target = self.rng.choice([member for member in self.world.hosts if member != self.box.id])
         self.world.copies[instance][target] = self.world.now_us  # what is moved goes with it
 
@@ -323,7 +323,7 @@ class Daemon:
             elif self.moving.get(instance) == sent and outcome == "conflict":
                 del self.moving[instance]
 
-        give = transactions.give_willingly(instance, self.box.id, target, standing.epoch, token, NOW)
+        give = transactions.give_willingly(instance, self.box.id, target, ownership.epoch, token, NOW)
         self.propose(give, told)
 
     # --- the leader -----------------------------------------------------------------------------------------
@@ -375,7 +375,7 @@ class Daemon:
         """From a decision to the log is a way, too."""
         return self.rng.choice((0, 0, 1_000, 5_000, 200_000, 1_500_000)) if self.world.chaos else 0
 
-    def _choose(self, _instance: int, _standing: Standing, members: Collection[int]) -> int | None:
+    def _choose(self, _instance: int, _ownership: Ownership, members: Collection[int]) -> int | None:
         there = [member for member in sorted(members) if self.world.hosts[member].running or self.rng.random() < 0.1]
         return self.rng.choice(there) if there else None
 

@@ -302,17 +302,17 @@ class LeaseWorld(World):
         for instance in box.containers:
             if not box.executes(instance):
                 continue
-            standing = state.instances.get(instance)
+            ownership = state.instances.get(instance)
             others = [other.id for other in self.boxes() if other is not box and other.executes(instance)]
             if others:
                 raise ViolationError("H-ONE", f"instance {instance} runs on {box.id} and on {others}")
-            if owners[instance] != box.id or (standing is not None and standing.given):
-                raise ViolationError("H-BEGIN", f"instance {instance} runs on {box.id}, the rows say {standing}")
+            if owners[instance] != box.id or (ownership is not None and ownership.given):
+                raise ViolationError("H-BEGIN", f"instance {instance} runs on {box.id}, the rows say {ownership}")
             if box.born[instance] < self.lives.get(instance, 0):
                 raise ViolationError(
                     "H-LIFE", f"instance {instance} goes on on {box.id} as it was before others had it"
                 )
-            if standing is not None and standing.current and box.guard.lines.get(str(instance)) is None:
+            if ownership is not None and ownership.current and box.guard.lines.get(str(instance)) is None:
                 raise ViolationError("H-BOUND", f"instance {instance} is bound to {box.id} and has no line")
 
     def run_until(self, us: int) -> None:
@@ -328,18 +328,18 @@ class LeaseWorld(World):
     def _entered(self, before: LeaseState, after: LeaseState) -> None:
         if before is after:
             return
-        for instance, standing in after.instances.items():
+        for instance, ownership in after.instances.items():
             was = before.instances.get(instance)
-            owner = standing.came_from
-            same = standing.epoch == (0 if was is None else was.epoch)
-            if same and was is not None and was.given and not standing.given and was.came_from != standing.owner:
+            owner = ownership.came_from
+            same = ownership.epoch == (0 if was is None else was.epoch)
+            if same and was is not None and was.given and not ownership.given and was.came_from != ownership.owner:
                 self.lives[instance] = self.seen
-            for target in standing.current - (frozenset() if was is None else was.current) if same else ():
-                if not self.promises.by(instance, standing.epoch, target, after.member(standing.owner).token):
+            for target in ownership.current - (frozenset() if was is None else was.current) if same else ():
+                if not self.promises.by(instance, ownership.epoch, target, after.member(ownership.owner).token):
                     raise ViolationError("H-TOKEN", f"a process that is no more has bound instance {instance}")
-            if not same and standing.given and was is not None and was.owner == owner and after.member(owner).lost:
+            if not same and ownership.given and was is not None and was.owner == owner and after.member(owner).lost:
                 self.taken_over += 1
-                self._taken(instance, owner, standing.owner)
+                self._taken(instance, owner, ownership.owner)
         for box in self.boxes():
             if after.member(box.id).lost and not before.member(box.id).lost:
                 self._lost(box)
@@ -400,6 +400,6 @@ class LeaseWorld(World):
             raise ViolationError("H-IDLE", f"{self.book.last - last} entries without a reason")
 
     def _picture(self, instance: int) -> str:
-        standing, members = self.book.states[-1].instances.get(instance), self.book.states[-1].members
+        ownership, members = self.book.states[-1].instances.get(instance), self.book.states[-1].members
         where = [(box.id, box.guard.frozen.get(str(instance))) for box in self.boxes() if instance in box.containers]
-        return f"{standing}, containers on {where}, owner {self.book.owners[-1][instance]}, {members}"
+        return f"{ownership}, containers on {where}, owner {self.book.owners[-1][instance]}, {members}"

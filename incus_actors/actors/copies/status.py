@@ -14,7 +14,7 @@ from incus_actors.clock import Moment
 TAKEN: Final = "it has another volume with the name of one that is attached"
 
 
-class Standings:
+class CopyStatus:
     """All copies now: to be asked at once, before a chain changes. `now_ms`: the same moment by `raw_ms`."""
 
     def __init__(self, instances: Mapping[int, Kept], now: Moment, now_ms: int) -> None:

@@ -16,7 +16,7 @@ ROOT = Path(__file__).parents[1]
 #: Documents that existed outside of the repository once, and were cited by these names.
 _OUTSIDE = re.compile(
     r"\.\./shared/|/work/(?:shared|main|wt|tmp)\b|\b(?:CONSENSUS|DESIGN|ECOSYSTEM|ANCHORS)(?:\.md|\b)|\b(?:CONTRACT|WANTS|STYLE|UX|HA)(?:\.md| \d)"
-    r"|\b[Tt]he findings'|\(issue \d|\bpart [A-Z]\d"
+    r"|\b[Tt]he findings'|\(issue \d|\bpart [A-Z]\d|\(B\.\d|\bthe contract\b"
 )
 _SECTION = r"(?:\d+(?:\.\d+)?|[DF]\d+)"
 _CITATION = re.compile(rf"docs/([\w-]+)\.md((?:,? (?:and )?{_SECTION}(?![\w.]*\w)(?:[–-]\d+(?:\.\d+)?)?)*)")

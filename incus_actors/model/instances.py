@@ -21,7 +21,7 @@ NEVER_USED = "1970-01-01T00:00:00Z"  #: Incus shows this for an instance that wa
 
 
 class Instance(msgspec.Struct, kw_only=True):
-    """One instance. `expanded_*` are left out when the member that has it can't be asked (B.8)."""
+    """One instance. `expanded_*` are left out when the member that has it can't be asked."""
 
     architecture: str = ""
     config: Config | None = None

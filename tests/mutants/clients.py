@@ -46,7 +46,7 @@ CLIENTS = (
     ),
     mutant(
         "read_never_asked_again",
-        "P-LIVE",
+        "P-LIVE1",
         "a reader whose question was lost waits for its deadline",
         "read/asked_again_elsewhere",
         ("reads.ReadQueue.tick", "if batch.asked_ms + patience <= now:", "if False:"),
@@ -61,7 +61,7 @@ CLIENTS = (
     ),
     mutant(
         "proposal_forgotten_with_its_leader",
-        "P-LIVE; hashicorp ErrLeadershipLost",
+        "P-LIVE1; hashicorp ErrLeadershipLost",
         "what was sent to a leader that is gone is never sent to the next one",
         "proposal/goes_to_the_next_leader",
         ("proposals.ProposalBook.dispatch_all", "in list(self.pending.items()):", "in ():"),
@@ -69,7 +69,7 @@ CLIENTS = (
     ),
     mutant(
         "lost_proposal_not_sent_again",
-        "P-LIVE",
+        "P-LIVE1",
         "a forwarded proposal that was lost on the way waits for its deadline",
         "proposal/lost_on_the_way",
         ("proposals.ProposalBook.tick", "if pending.retry_at_ms <= now:", "if False:"),

@@ -89,7 +89,7 @@ DISKS = (
     ),
     mutant(
         "chunk_stored_twice",
-        "P-LIVE; found by our own scenarios",
+        "P-LIVE2; found by our own scenarios",
         "every chunk behind a gap asks for the whole window again",
         "snapshot/chunk_lost",
         ("snapshots.SnapshotReceiver.chunk", "and self.gap_offset != self.expected_offset", ""),

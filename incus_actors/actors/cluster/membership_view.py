@@ -75,4 +75,4 @@ def _facts(beat: Beat) -> tuple[object, ...]:
 def _load(beat: Beat) -> tuple[object, ...]:
     """What may change all the time, and can wait for the next view; load and memory so coarse that they are told when it matters."""
     free = 16 * beat.available_ram // max(1, beat.total_ram)
-    return round(beat.load[0]), free, beat.instances, beat.running, beat.exposed
+    return round(beat.load[0]), free, beat.instances, beat.exposed

@@ -165,7 +165,7 @@ def _brief(status: RunStatus) -> InstanceState:
 
 
 def shown_state(state: RunState) -> InstanceState:
-    """Return a driver's state as the API shows it (B.6, B.7)."""
+    """Return a driver's state as the API shows it."""
     started = rfc3339(int(state.started_at * 1e9)) if state.started_at else ZERO_TIME
     return InstanceState(
         status=str(state.status),

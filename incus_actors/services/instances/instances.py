@@ -114,7 +114,7 @@ class InstanceService:
         self, projects: Collection[str] | None, *, full: bool, turn: Callable[[], Awaitable[None]] = let_others
     ) -> list[Instance]:
         """Return the instances of these projects (None: all) with their present status from every member; with `full`, InstanceFull.
-        Other members that don't answer within a second have status Error (B.8). `turn` is awaited between the portions of a long list."""
+        Other members that don't answer within a second have status Error. `turn` is awaited between the portions of a long list."""
         if not has_instances(self._kept):
             return []
         with self._host.database().snapshot() as snapshot:

@@ -231,3 +231,17 @@ async def test_what_is_refused_is_not_told(tmp_path):
             with pytest.raises(error, match=text):
                 await step(kit)
         assert kit.told.events == []
+
+
+async def test_what_a_tenant_may_know_is_decided_without_any_door(tmp_path):
+    async with running_services(tmp_path) as kit:
+        services = kit.services
+        await services.config.patch({"user.a": "1"}, ROOT)
+        await services.storage.create(PoolsPost(name="s", driver="dir", config={"user.a": "1"}), caller=ROOT)
+        for name in ("blue", "red"):
+            await services.projects.create(ProjectsPost(name=name), ROOT)
+        for caller, projects, value in ((ROOT, {"default", "blue", "red"}, "1"), (LIMITED, {"blue"}, None)):
+            assert {one.project for one in services.profiles.list(None, caller)} == projects
+            server = await services.server.shown_to(caller, "blue")
+            shown = (server, services.storage.get("s", None, caller), *services.storage.list("blue", caller))
+            assert [one.config.get("user.a") for one in shown] == [value] * 3

@@ -15,13 +15,14 @@ from incus_actors.services.images.aliases import check_wished
 from incus_actors.services.images.rows import missing
 from incus_actors.services.images.secrets import VALID_S
 from incus_actors.services.jobs import Job, Task, Token, Watched
+from incus_actors.services.projects.sharing import visible
 from incus_actors.services.urls import url_of
 from incus_actors.state.queries import instances as queries
 
 if TYPE_CHECKING:
     from incus_actors.actors.host import Host
     from incus_actors.model.caller import Caller
-    from incus_actors.model.images import ImageExportPost, ImagesPost
+    from incus_actors.model.images import Image, ImageExportPost, ImagesPost
     from incus_actors.services.images.images import ImageService, Upload
     from incus_actors.services.progress import Report
 
@@ -44,6 +45,24 @@ class ImageRequests:
     def __init__(self, host: Host, images: ImageService) -> None:
         self._host = host
         self._images = images
+
+    def listed(self, project: str | None, caller: Caller) -> list[Image]:
+        """Return the images that a project uses (None: all the caller's); for a stranger the public ones. Raises NotFoundError."""
+        if not caller.trusted:
+            return self._images.public_images(project or "default")
+        return visible(caller, project, self._images.list_images(project))
+
+    def shown(self, project: str, fingerprint: str, secret: str, caller: Caller) -> Image:
+        """Return an image if the caller may see it: a stranger a public one, or with its `secret`. Raises NotFoundError."""
+        if caller.trusted:
+            return self._images.get(project, fingerprint)
+        return self._images.shown_to_strangers(project, fingerprint, secret)
+
+    def holder(self, fingerprint: str, caller: Caller) -> int | None:
+        """Return another member that is to send an image's files; None: this one."""
+        if caller.forwarded or self._images.files(fingerprint) is not None:
+            return None
+        return next((member for member in self._images.holders(fingerprint) if member != self._host.member_id()), None)
 
     async def create(
         self, project: str, post: ImagesPost, pass_on: Callable[[int], Awaitable[T]], caller: Caller

@@ -19,6 +19,7 @@ from incus_actors.model.lifecycle import Lifecycle
 from incus_actors.model.resources import NetworkAcl, NetworkAclPut, NetworkAclsPost
 from incus_actors.services.networks.networks import NetworkService
 from incus_actors.services.networks.shares import NetworkShares
+from incus_actors.services.projects.sharing import visible
 from incus_actors.services.urls import url_of
 from incus_actors.state.queries import acls as queries
 from incus_actors.state.queries import networks as network_queries
@@ -52,11 +53,11 @@ class NetworkAcls:
 
     # -- reading ------------------------------------------------------------------------------------------------------
 
-    def list(self, project: str | None) -> list[NetworkAcl]:
+    def list(self, project: str | None, caller: Caller | None = None) -> list[NetworkAcl]:
         """Return the lists that a project may use, or all (None). Raises NotFoundError."""
         if project is not None and not self._shares_networks(project):
             return []
-        return [self._shown(row) for row in queries.acls(self._database)]
+        return visible(caller, project, map(self._shown, queries.acls(self._database)))
 
     def get(self, project: str, name: str) -> NetworkAcl:
         """Return one. Raises NotFoundError."""

@@ -11,10 +11,12 @@ from typing import Any, Final
 from incus_actors.domain.project_rules import network_allowed
 from incus_actors.errors import NotFoundError
 from incus_actors.identity import Identity
+from incus_actors.model.caller import Caller
 from incus_actors.model.phases import Phase
 from incus_actors.model.resources import Network
 from incus_actors.services.networks import interfaces
 from incus_actors.services.projects.guard import config_of
+from incus_actors.services.projects.sharing import shared_with, visible
 from incus_actors.services.urls import url_of
 from incus_actors.state.queries import networks as queries
 from incus_actors.state.queries.networks import NetworkRow, NetworkUse
@@ -35,7 +37,7 @@ class NetworkService:
 
     # -- networks -----------------------------------------------------------------------------------------------------
 
-    def list(self, project: str | None) -> list[Network]:
+    def list(self, project: str | None, caller: Caller | None = None) -> list[Network]:
         """Return the networks of a project, or of all (None): managed first. Raises NotFoundError."""
         owner = None if project is None else self.owner(project)
         asking = {} if project is None else config_of(self._database, project)
@@ -45,19 +47,20 @@ class NetworkService:
             kinds = interfaces.kinds()
             shown = (name for name in kinds if name not in taken and kinds[name] != interfaces.UNKNOWN)
             found += [self._unmanaged(name, kinds[name]) for name in shown]
-        return [one for one in found if network_allowed(asking, one.name, managed=one.managed)]
+        allowed = (one for one in found if network_allowed(asking, one.name, managed=one.managed))
+        return [shared_with(caller, one) for one in visible(caller, project, allowed)]
 
-    def get(self, project: str, name: str, target: str | None = None) -> Network:
+    def get(self, project: str, name: str, target: str | None = None, caller: Caller | None = None) -> Network:
         """Return one network, as the member `target` has it. Raises NotFoundError."""
         member_id = None if target is None else self.member_id(target)
         row = self._managed(self.owner(project), name)
         self._check_allowed(project, name, managed=row is not None)
         if row is not None:
-            return self.shown(row, member_id)
+            return shared_with(caller, self.shown(row, member_id))
         kinds = interfaces.kinds()
         if name not in kinds or self.owner(project).name != DEFAULT_PROJECT:
             raise NotFoundError(NOT_FOUND)
-        return self._unmanaged(name, kinds[name])
+        return shared_with(caller, self._unmanaged(name, kinds[name]))
 
     def is_managed(self, project: str, name: str) -> bool:
         """Return whether there is such a network in the database, the same on every member. Raises NotFoundError."""

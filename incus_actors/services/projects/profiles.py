@@ -54,6 +54,7 @@ from incus_actors.state.transactions.instances import note_disk_sizes
 
 with lazy.imports():
     from incus_actors.domain.networks.nics import NetworkFacts
+    from incus_actors.services.projects.sharing import shared_with, visible
 
 Devices = Mapping[str, Mapping[str, str]]
 
@@ -71,14 +72,15 @@ class ProfileService:
 
     # -- reading ------------------------------------------------------------------------------------------------------
 
-    def list(self, project: str | None) -> list[Profile]:
+    def list(self, project: str | None, caller: Caller | None = None) -> list[Profile]:
         """Return the profiles that a project uses, or those of all projects (None). Raises NotFoundError."""
         project_id = None if project is None else self._owner(project).id
-        return [_shown(row) for row in queries.profiles(self._database, project_id)]
+        found = visible(caller, project, map(_shown, queries.profiles(self._database, project_id)))
+        return [shared_with(caller, profile) for profile in found]
 
-    def get(self, project: str, name: str) -> Profile:
+    def get(self, project: str, name: str, caller: Caller | None = None) -> Profile:
         """Return one profile. Raises NotFoundError."""
-        return _shown(self._row(self._owner(project), name, "Fetch profile: Profile not found"))
+        return shared_with(caller, _shown(self._row(self._owner(project), name, "Fetch profile: Profile not found")))
 
     def _owner(self, project: str) -> ProjectRow:
         owner = owner_of(self._database, project, "profiles")

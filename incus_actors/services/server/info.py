@@ -21,6 +21,7 @@ from incus_actors import lazy
 from incus_actors.identity import Identity
 from incus_actors.model import architectures
 from incus_actors.model.api_extensions import API_EXTENSIONS
+from incus_actors.model.caller import Caller
 from incus_actors.model.config_values import is_wildcard, split_address
 from incus_actors.model.server import Environment, Server, ServerUntrusted, StorageDriverInfo
 from incus_actors.security.certificates import KeyPair
@@ -120,6 +121,17 @@ class ServerInfoService:
         self._reading = asyncio.Lock()
 
     # -- GET /1.0 -----------------------------------------------------------------------------------------------------
+
+    async def shown_to(self, caller: Caller, project: str) -> Server | ServerUntrusted:
+        """Return what a caller may know of this server: a stranger little, who is limited to projects no configuration. Raises OSError."""
+        if not caller.trusted or caller.metrics_only:
+            return self.untrusted()
+        await self.look()
+        user, method = caller.username or caller.fingerprint or "", "unix" if caller.protocol == "unix" else "tls"
+        server = self.server(user=user, method=method, project=project, stands_for=caller.detoured)
+        if caller.limited:
+            server.config = {}
+        return server
 
     def untrusted(self) -> ServerUntrusted:
         """Return what a stranger sees."""

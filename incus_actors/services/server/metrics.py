@@ -21,7 +21,8 @@ from incus_actors.actors.host import Host, pool_spec
 from incus_actors.drivers.base import InstanceSpec
 from incus_actors.drivers.measured import Measured
 from incus_actors.drivers.storage.specs import VolumeSpec
-from incus_actors.errors import UNREADABLE, ApiError, NotFoundError
+from incus_actors.errors import UNREADABLE, ApiError, ForbiddenError, NotFoundError
+from incus_actors.model.caller import Caller
 from incus_actors.services.server.consensus_metrics import consensus_families, gauge
 from incus_actors.services.server.instance_metrics import Labels, instance_families
 from incus_actors.state.queries import instances as queries
@@ -52,6 +53,14 @@ class MetricsService:
         self._began_s = time.monotonic()
         #: Scrapers of the same projects read one after the other; nobody waits for the silent machines of a project that isn't his
         self._measuring: WeakValueDictionary[frozenset[str] | None, asyncio.Lock] = WeakValueDictionary()
+
+    async def shown_to(self, caller: Caller, project: str | None) -> bytes:
+        """Return the `text` of one project, or of all the caller's (None). Raises ForbiddenError."""
+        if project is None:
+            return await self.text(caller.projects)
+        if caller.projects is not None and project not in caller.projects:
+            raise ForbiddenError
+        return await self.text((project,))
 
     async def text(self, projects: Collection[str] | None) -> bytes:
         """Return everything in Prometheus' text format; instances of these projects only (None: all)."""

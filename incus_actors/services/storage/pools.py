@@ -8,6 +8,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Mapping
 
+from incus_actors import lazy
 from incus_actors.actors.plans.plans import Plans
 from incus_actors.consensus.api import Consensus
 from incus_actors.consensus.commit import (
@@ -34,6 +35,9 @@ from incus_actors.state.queries.storage import PoolRow, PoolUse
 from incus_actors.state.reader import Reader
 from incus_actors.state.transactions import storage as transactions
 from incus_actors.state.transactions.plans import MADE
+
+with lazy.imports():
+    from incus_actors.services.projects.sharing import shared_with
 
 Config = Mapping[str, str]
 
@@ -66,15 +70,16 @@ class StoragePoolService:
 
     # -- reading ------------------------------------------------------------------------------------------------------
 
-    def list(self, project: str = "default") -> list[Pool]:
+    def list(self, project: str = "default", caller: Caller | None = None) -> list[Pool]:
         """Return all pools that a project may see; in a cluster without what is one member's own."""
         hidden = project_guard.hidden_pools(self._database, project)
-        return [self._shown(row, None) for row in queries.pools(self._database) if row.name not in hidden]
+        rows = (row for row in queries.pools(self._database) if row.name not in hidden)
+        return [shared_with(caller, self._shown(row, None)) for row in rows]
 
-    def get(self, name: str, target: str | None = None) -> Pool:
+    def get(self, name: str, target: str | None = None, caller: Caller | None = None) -> Pool:
         """Return one pool, as `target` has it. Raises NotFoundError."""
         member_id = None if target is None else self._member_id(target)
-        return self._shown(self._row(name), member_id)
+        return shared_with(caller, self._shown(self._row(name), member_id))
 
     async def resources(self, name: str) -> PoolResources:
         """Return space and inodes of this member's share. Raises MemberError (500, as Incus)."""

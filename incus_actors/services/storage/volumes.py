@@ -36,6 +36,7 @@ from incus_actors.model.transaction import NOTHING, Outcome, joined
 from incus_actors.model.volumes import Volume, VolumePost, VolumePut, VolumesPost, VolumeState
 from incus_actors.model.volumes import VolumeUsage as ShownUsage
 from incus_actors.services.projects import guard as project_guard
+from incus_actors.services.projects.sharing import shared_with
 from incus_actors.services.storage.volume_rules import (
     check_combination,
     check_instance_volume,
@@ -101,7 +102,7 @@ class VolumeService:
             uses = queries.uses(database, pool=pool)
             volumes, shown = {volume.id: volume for volume in found}, list[Volume]()
             for ids in queries.portions(database, row.id, volumes):
-                shown += [_shown(volume, uses) for volume in queries.by_ids(database, ids)]
+                shown += [shared_with(caller, _shown(volume, uses)) for volume in queries.by_ids(database, ids)]
                 await turn()
             for ids in queries.snapshot_portions(database, row.id, volumes):
                 shown += [
@@ -110,14 +111,14 @@ class VolumeService:
                 await turn()
         return sorted(shown, key=lambda volume: (volume.type, volume.name, volume.location))
 
-    def get(self, address: VolumeAddress) -> Volume:
+    def get(self, address: VolumeAddress, caller: Caller | None = None) -> Volume:
         """Return one volume, or a snapshot named "volume/snapshot", wherever it is. Raises NotFoundError, MemberError when
         several members have it."""
         name, slash, snapshot = address.name.partition("/")
         row = self._tools.find(replace(address, name=name))
         if slash:
             return _shown_snapshot(row, self._tools.snapshot(row, snapshot))
-        return _shown(row, queries.uses(self._tools.host.database(), pool=row.pool))
+        return shared_with(caller, _shown(row, queries.uses(self._tools.host.database(), pool=row.pool)))
 
     async def state(self, address: VolumeAddress) -> VolumeState:
         """Return what a volume of this member uses. Raises NotFoundError, MemberError."""

@@ -27,7 +27,6 @@ from incus_actors.model.instances import (
     InstanceStatePut,
 )
 from incus_actors.model.volumes import BackupsPost, SnapshotsPost, VolumePost, VolumePut, VolumesPost
-from incus_actors.rest.listing import shared_with
 from incus_actors.services.storage.volume_tools import VolumeAddress
 from incus_actors.state.queries import instances as queries
 from incus_actors.state.queries import volumes as volume_queries
@@ -165,7 +164,7 @@ async def test_who_borrows_volumes_sees_none_of_the_lenders_instances(machine):
     with pytest.raises(NotFoundError):
         machine.volumes.life.get(at("theirs", "p", "container"))
     borrower = Caller("tls", "t", "", projects=frozenset("p"), trusted=True)
-    assert shared_with(borrower, machine.volumes.life.get(at("v", "p"))).used_by == ["/1.0/instances/ours?project=p"]
+    assert machine.volumes.life.get(at("v", "p"), borrower).used_by == ["/1.0/instances/ours?project=p"]
     assert [one.name for one in await machine.volumes.life.all_of("local", "p")] == ["ours", "v"]
 
 

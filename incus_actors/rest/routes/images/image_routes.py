@@ -46,7 +46,7 @@ from incus_actors.rest.http import (
     url_of,
 )
 from incus_actors.rest.jobs import begin, shown_when_long, start
-from incus_actors.rest.listing import listed, visible
+from incus_actors.rest.listing import listed, project_listed
 from incus_actors.rest.routes.images.image_push_routes import SECRET, token_of
 from incus_actors.tasks import spawn
 
@@ -95,19 +95,15 @@ def _fingerprint(request: web.Request) -> str:
 
 async def get_images(request: web.Request) -> web.StreamResponse:
     """URLs or images, filtered; strangers see public ones."""
-    if caller(request).trusted:
-        found = visible(request, _service(request).list_images, exclusive=False)  # ?project= with it is ignored
-    else:
-        found = _service(request).public_images(project_of(request))
+    asked = project_listed(request) if caller(request).trusted else project_of(request)
+    found = _service(request).requests.listed(asked, caller(request))
     return await listed(request, found, lambda one: url_of("images", one.fingerprint))
 
 
 def _shown(request: web.Request) -> Image:
     """Return the image that is asked for, if the caller may see it. Raises NotFoundError."""
-    service, project, fingerprint = _service(request), project_of(request), _fingerprint(request)
-    if caller(request).trusted:
-        return service.get(project, fingerprint)
-    return service.shown_to_strangers(project, fingerprint, request.query.get("secret", ""))
+    secret = request.query.get("secret", "")
+    return _service(request).requests.shown(project_of(request), _fingerprint(request), secret, caller(request))
 
 
 async def get_replicas(request: web.Request) -> web.StreamResponse:
@@ -307,11 +303,7 @@ async def export_image(request: web.Request) -> web.StreamResponse:
 
 async def _holder(request: web.Request) -> int | None:
     """Return a member that has the image's files, None if we do."""
-    service, image = _service(request), _shown(request)
-    if caller(request).forwarded or service.files(image.fingerprint) is not None:
-        return None
-    others = (member for member in service.holders(image.fingerprint) if not gateway(request).routing.is_here(member))
-    return next(others, None)
+    return _service(request).requests.holder(_shown(request).fingerprint, caller(request))
 
 
 async def export_split(request: web.BaseRequest, fingerprint: str, files: ImageFiles) -> web.StreamResponse:

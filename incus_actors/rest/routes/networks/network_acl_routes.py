@@ -9,7 +9,7 @@ from incus_actors.errors import BadRequestError
 from incus_actors.model.resources import NamePost, NetworkAclPut, NetworkAclsPost
 from incus_actors.rest.context import caller, gateway
 from incus_actors.rest.http import RouteSpec, check_etag, created, etag_of, project_of, read_json, sync, url_of
-from incus_actors.rest.listing import listed, visible
+from incus_actors.rest.listing import listed, project_listed
 
 with lazy.imports():
     from incus_actors.services.networks.acls import editable
@@ -34,7 +34,7 @@ def routes() -> list[RouteSpec]:
 
 async def get_acls(request: web.Request) -> web.StreamResponse:
     """GET all."""
-    found = visible(request, gateway(request).services.network_acls.list, exclusive=False)
+    found = gateway(request).services.network_acls.list(project_listed(request), caller(request))
     return await listed(request, found, lambda one: url_of("network-acls", one.name))
 
 

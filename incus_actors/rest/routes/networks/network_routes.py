@@ -8,7 +8,7 @@ from __future__ import annotations
 from aiohttp import hdrs, web
 
 from incus_actors import lazy
-from incus_actors.model.resources import NamePost, Network, NetworkPut, NetworksPost
+from incus_actors.model.resources import NamePost, NetworkPut, NetworksPost
 from incus_actors.rest.context import caller, gateway
 from incus_actors.rest.http import (
     RouteSpec,
@@ -21,7 +21,7 @@ from incus_actors.rest.http import (
     sync,
     url_of,
 )
-from incus_actors.rest.listing import listed, shared_with, visible
+from incus_actors.rest.listing import listed, project_listed
 
 with lazy.imports():
     from incus_actors.services.networks import interfaces
@@ -62,12 +62,7 @@ async def _interface(request: web.Request) -> int | None:
 async def get_networks(request: web.Request) -> web.StreamResponse:
     """GET /1.0/networks."""
     await interfaces.look()
-    requestor, every = caller(request), gateway(request).services.networks.list
-
-    def find(project: str | None) -> list[Network]:
-        return [shared_with(requestor, network) for network in every(project)]
-
-    found = visible(request, find, exclusive=False)  # ?project= with it is ignored
+    found = gateway(request).services.networks.list(project_listed(request), caller(request))
     return await listed(request, found, lambda one: url_of("networks", one.name, project=one.project))
 
 
@@ -83,8 +78,8 @@ async def get_network(request: web.Request) -> web.StreamResponse:
     """GET one, as all members have it or as ?target= has it."""
     await interfaces.look()
     networks = gateway(request).services.networks
-    found = networks.get(project_of(request), request.match_info["name"], _target(request))
-    return sync(shared_with(caller(request), found), etag=etag_of(editable(found)))
+    found = networks.get(project_of(request), request.match_info["name"], _target(request), caller(request))
+    return sync(found, etag=etag_of(editable(found)))
 
 
 async def change_network(request: web.Request) -> web.StreamResponse:

@@ -7,7 +7,7 @@ from __future__ import annotations
 
 from aiohttp import hdrs, web
 
-from incus_actors.model.resources import NamePost, Profile, ProfilePut, ProfilesPost
+from incus_actors.model.resources import NamePost, ProfilePut, ProfilesPost
 from incus_actors.rest.context import caller, gateway
 from incus_actors.rest.http import (
     RouteSpec,
@@ -19,7 +19,7 @@ from incus_actors.rest.http import (
     sync,
     url_of,
 )
-from incus_actors.rest.listing import listed, shared_with, visible
+from incus_actors.rest.listing import listed, project_listed
 from incus_actors.services.projects.profiles import editable
 
 _PATH = "/1.0/profiles"
@@ -41,12 +41,7 @@ def routes() -> list[RouteSpec]:
 
 async def get_profiles(request: web.Request) -> web.StreamResponse:
     """GET /1.0/profiles."""
-    requestor, every = caller(request), gateway(request).services.profiles.list
-
-    def find(project: str | None) -> list[Profile]:
-        return [shared_with(requestor, profile) for profile in every(project)]
-
-    found = visible(request, find, exclusive=False)  # ?project= with it is ignored
+    found = gateway(request).services.profiles.list(project_listed(request), caller(request))
     return await listed(request, found, lambda one: url_of("profiles", one.name, project=one.project))
 
 
@@ -58,8 +53,8 @@ async def post_profiles(request: web.Request) -> web.StreamResponse:
 
 async def get_profile(request: web.Request) -> web.StreamResponse:
     """GET one."""
-    found = gateway(request).services.profiles.get(project_of(request), request.match_info["name"])
-    return sync(shared_with(caller(request), found), etag=etag_of(editable(found)))
+    found = gateway(request).services.profiles.get(project_of(request), request.match_info["name"], caller(request))
+    return sync(found, etag=etag_of(editable(found)))
 
 
 async def change_profile(request: web.Request) -> web.StreamResponse:

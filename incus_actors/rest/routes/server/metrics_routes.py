@@ -7,7 +7,6 @@ from __future__ import annotations
 
 from aiohttp import web
 
-from incus_actors.errors import ForbiddenError
 from incus_actors.rest.context import caller, gateway
 from incus_actors.rest.http import RouteSpec
 
@@ -21,10 +20,5 @@ def routes() -> list[RouteSpec]:
 
 async def get_metrics(request: web.Request) -> web.StreamResponse:
     """What this member has measured; of one project if one is named, of the caller's if it is limited to some."""
-    requestor = caller(request)
-    wanted = request.query.get("project")
-    if requestor.projects is not None and wanted is not None and wanted not in requestor.projects:
-        raise ForbiddenError
-    projects = requestor.projects if wanted is None else frozenset({wanted})
-    text = await gateway(request).services.metrics.text(projects)
+    text = await gateway(request).services.metrics.shown_to(caller(request), request.query.get("project"))
     return web.Response(body=text, headers={"Content-Type": CONTENT_TYPE})

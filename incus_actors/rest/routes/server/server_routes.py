@@ -13,7 +13,7 @@ import msgspec
 from aiohttp import hdrs, web
 
 from incus_actors.model import config_keys
-from incus_actors.model.server import ServerPut
+from incus_actors.model.server import Server, ServerPut
 from incus_actors.rest.context import caller, gateway
 from incus_actors.rest.http import RouteSpec, check_etag, etag_of, project_of, read_json, sync
 
@@ -33,17 +33,8 @@ def routes() -> list[RouteSpec]:
 
 async def get_server(request: web.Request) -> web.StreamResponse:
     """GET /1.0: everybody sees something, trusted callers all of it."""
-    requestor = caller(request)
-    info = gateway(request).services.server
-    if not requestor.trusted or requestor.metrics_only:
-        return sync(info.untrusted())
-    method = "unix" if requestor.protocol == "unix" else "tls"
-    await info.look()
-    user, stands_for = requestor.username or requestor.fingerprint or "", requestor.detoured
-    server = info.server(user=user, method=method, project=project_of(request), stands_for=stands_for)
-    if requestor.projects is not None:
-        server.config = {}
-    return sync(server, etag=etag_of(server.config))
+    shown = await gateway(request).services.server.shown_to(caller(request), project_of(request))
+    return sync(shown, etag=etag_of(shown.config) if isinstance(shown, Server) else None)
 
 
 async def change_server(request: web.Request) -> web.StreamResponse:
@@ -64,6 +55,6 @@ async def get_resources(request: web.Request) -> web.StreamResponse:
 
 
 async def get_metadata(_request: web.Request) -> web.StreamResponse:
-    """GET /1.0/metadata/configuration: every key with its description, as the contract has it."""
+    """GET /1.0/metadata/configuration: every key with its description, as Incus has it."""
     content = await asyncio.get_running_loop().run_in_executor(None, _METADATA.read_bytes)
     return sync(msgspec.Raw(content.strip()))

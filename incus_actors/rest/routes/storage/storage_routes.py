@@ -19,7 +19,7 @@ from incus_actors.rest.http import (
     sync,
     url_of,
 )
-from incus_actors.rest.listing import listed, shared_with
+from incus_actors.rest.listing import listed
 from incus_actors.services.storage.pools import editable
 
 _PATH = "/1.0/storage-pools"
@@ -46,7 +46,7 @@ def _target(request: web.Request) -> str | None:
 
 async def get_pools(request: web.Request) -> web.StreamResponse:
     """GET /1.0/storage-pools."""
-    pools = [shared_with(caller(request), pool) for pool in gateway(request).services.storage.list(project_of(request))]
+    pools = gateway(request).services.storage.list(project_of(request), caller(request))
     return await listed(request, pools, lambda one: url_of("storage-pools", one.name))
 
 
@@ -58,8 +58,8 @@ async def post_pools(request: web.Request) -> web.StreamResponse:
 
 async def get_pool(request: web.Request) -> web.StreamResponse:
     """GET one, as all members have it or as ?target= has it."""
-    found = gateway(request).services.storage.get(request.match_info["name"], _target(request))
-    return sync(shared_with(caller(request), found), etag=etag_of(editable(found)))
+    found = gateway(request).services.storage.get(request.match_info["name"], _target(request), caller(request))
+    return sync(found, etag=etag_of(editable(found)))
 
 
 async def change_pool(request: web.Request) -> web.StreamResponse:

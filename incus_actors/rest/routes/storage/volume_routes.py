@@ -32,7 +32,7 @@ from incus_actors.rest.http import (
     sync,
 )
 from incus_actors.rest.jobs import begin
-from incus_actors.rest.listing import listed, shared_with
+from incus_actors.rest.listing import listed
 from incus_actors.rest.routes.storage.volume_backup_routes import post_upload
 from incus_actors.rest.routes.storage.volume_requests import ALL, OF_TYPE, ONE, address, holder, use_cases
 from incus_actors.rest.streams import send_by_wire, send_chunks
@@ -100,7 +100,6 @@ async def get_volumes(request: web.Request) -> web.StreamResponse:
         gateway(request).routing.member_named(target) if target else None,
         caller=caller(request),
     )
-    found = [shared_with(caller(request), volume) for volume in found]
     clustered = gateway(request).identity.clustered
     try:
         return await listed(request, found, lambda one: _url(pool, one, one.location if clustered else ""))
@@ -138,8 +137,8 @@ async def post_volumes(request: web.Request) -> web.StreamResponse:
 
 async def get_volume(request: web.Request) -> web.StreamResponse:
     """One volume."""
-    found = use_cases(request).life.get(address(request))
-    return sync(shared_with(caller(request), found), etag=etag_of(editable(found)))
+    found = use_cases(request).life.get(address(request), caller(request))
+    return sync(found, etag=etag_of(editable(found)))
 
 
 async def get_state(request: web.Request) -> web.StreamResponse:

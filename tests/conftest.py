@@ -13,15 +13,19 @@ from pathlib import Path
 import pytest
 import zfs_kit
 
+from incus_actors.consensus.storage import opening
+from incus_actors.security import passwords
 from incus_actors.testing.images.debian_image import DebianFiles, DebianImage
 from incus_actors.testing.lab import processes
 from incus_actors.testing.lab.loaded import Loader
 
 MEMORY_BYTES = 4 << 30
 processes.loader = Loader()  # of a thousand daemons only few are there to show how one starts
-os.environ.setdefault(
-    "GOGC", "400"
-)  # the stock client, started thousands of times, spends a quarter of a start collecting
+# The stock client, started thousands of times, spends a quarter of a start collecting
+os.environ.setdefault("GOGC", "400")
+# For members in this process; daemons keep the real figures. These two took a tenth of the time of tests without daemons.
+opening.BALLAST_BYTES = 256 << 10
+passwords._LOG2_N = 10
 #: Real tests run in the order of their files, but these first: whoever began one of them last would keep all others waiting
 _LONG = (
     "tests/acceptance/instances/test_live_migration.py",

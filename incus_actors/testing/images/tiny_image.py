@@ -15,7 +15,8 @@ import lzma
 import platform
 import subprocess
 import tarfile
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
+from functools import partial
 from pathlib import Path
 from typing import IO
 
@@ -44,6 +45,10 @@ _DIRECTORIES = (
     *("bin", "dev", "etc", "home", "home/user", "mnt", "proc", "root", "run", "sbin", "sys", "usr", "usr/bin"),
     *("usr/sbin", "var", "var/log"),
 )
+_COMPRESSORS: dict[str, Callable[[IO[bytes]], IO[bytes]]] = {
+    "xz": partial(lzma.LZMAFile, mode="wb", preset=0),
+    "bz2": partial(bz2.BZ2File, mode="wb"),
+}
 _TEMPLATES = {
     "hostname.tpl": "{{ container.name }}\n",
     "hosts.tpl": "127.0.0.1 localhost\n127.0.1.1 {{ container.name }}\n::1 localhost\n",
@@ -123,12 +128,13 @@ def applet_links(busybox: Path) -> Iterator[tuple[str, str]]:
 
 @contextlib.contextmanager
 def _tar(path: Path, compression: str) -> Iterator[tarfile.TarFile]:
+    """Compressed as little as can be: tests make hundreds."""
     with path.open("wb") as file:
         stream: IO[bytes] = file
         if compression == "gz":  # tarfile's own gzip writes the time of day, and so another fingerprint
-            stream = gzip.GzipFile(filename="", mode="wb", fileobj=file, mtime=0)  # type: ignore[assignment]
+            stream = gzip.GzipFile(filename="", mode="wb", compresslevel=1, fileobj=file, mtime=0)  # type: ignore[assignment]
         elif compression:
-            stream = {"xz": lzma.LZMAFile, "bz2": bz2.BZ2File}[compression](file, "wb")
+            stream = _COMPRESSORS[compression](file)
         with tarfile.open(fileobj=stream, mode="w", format=tarfile.GNU_FORMAT) as archive:
             yield archive
         if stream is not file:

@@ -353,5 +353,5 @@ async def servers(directory: Path, count: int, *, clustered: bool = False) -> As
         yield made
     finally:
         for server in made:
-            if server.address in neighbours:
+            if server in neighbours.values():  # a test may have given it another address
                 await server.stop()

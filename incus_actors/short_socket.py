@@ -9,6 +9,8 @@ import socket
 from typing import Final
 
 READ_BYTES: Final = 16 << 10  #: at once
+#: Of a websocket: aiohttp keeps a message until it is whole, and a tenant may have hundreds that never are
+TENANT_MESSAGE_BYTES_MAX: Final = 1 << 20
 
 
 class ShortSocket(socket.socket):

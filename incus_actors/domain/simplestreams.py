@@ -149,6 +149,8 @@ _NAMES_MAX: Final[Mapping[type, int]] = {
 }
 _IMAGES_MAX: Final = 50_000  #: and names of them, in one list: they stay in memory
 _ALIASES_MAX: Final = 64 << 10  #: characters, of one product
+_TEXT_MAX: Final = 4 << 10  #: of a path or a version: the event loop makes addresses and properties of them
+_ABOUT_BYTES_MAX: Final = 64 << 10  #: no image may have more properties
 
 
 def _decode(data: bytes | msgspec.Raw, type_: type[T]) -> T | None:
@@ -176,6 +178,8 @@ def images(products: bytes) -> list[StreamImage]:
     found = _decode(products, _Products)
     if found is None:
         raise StreamError("the list of products is no JSON of the simplestreams format")
+    if len(found.products) > _IMAGES_MAX:
+        raise StreamError("the list of products has too many images")
     made, names = list[StreamImage](), 0
     for image in (image for raw in found.products.values() for image in _images_of(raw)):
         made.append(image)
@@ -196,6 +200,8 @@ def _images_of(raw: msgspec.Raw) -> Iterator[StreamImage]:
     about = About(
         *(getattr(product, name) for name in About.__struct_fields__)
     )  # without the lists that it was read from
+    if len(msgspec.json.encode(about)) > _ABOUT_BYTES_MAX:
+        return
     newest = True
     for version in sorted(filter(_VERSION.fullmatch, product.versions), reverse=True):
         content = _decode(product.versions[version], _Version)
@@ -210,7 +216,7 @@ def _images_in(
     """Yield an image for each form of the root file system; of each kind, the best one of the newest version is named."""
     by_type = {item.ftype: item for item in reversed(content.items.values())}
     metadata = next((by_type[ftype] for ftype in _METADATA if ftype in by_type), None)
-    if metadata is None or not _sound(metadata):
+    if metadata is None or not _sound(metadata) or len(version) + len(content.label) > _TEXT_MAX:
         return
     seen: set[Kind] = set()
     for ftype, kind, combined in _ROOTFS:
@@ -242,6 +248,8 @@ def _sound(item: _Item) -> bool:
 
 def _inside(path: str) -> bool:
     """Whether a path stays below the server's address, whatever is done with it."""
+    if len(path) > _TEXT_MAX:
+        return False
     parts = path.split("/")
     return (
         bool(path)

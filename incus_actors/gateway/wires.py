@@ -10,7 +10,7 @@ from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
 from typing import Self
 
-from aiohttp import ClientWebSocketResponse, WSMsgType, web
+from aiohttp import ClientWebSocketResponse, WSMessage, WSMsgType, web
 
 from incus_actors.errors import ApiError
 from incus_actors.tasks import let_others
@@ -49,11 +49,9 @@ class WebSocketWire:
 
     async def receive(self) -> bytes | None:
         """Return some bytes, None at an end. Raises ConnectionError when the other side has gone."""
-        if self._short == SHORT_AT_ONCE:
-            self._short = 0
-            await let_others()  # before anything is taken: who gives up here has lost nothing
-        message = await self._ws.receive()
-        self._short += message.type is not WSMsgType.BINARY or len(message.data) < SHORT_BYTES
+        while (message := await self._next()).type in (WSMsgType.PING, WSMsgType.PONG):
+            if message.type is WSMsgType.PING:
+                await self._ws.pong(message.data)
         if message.type is WSMsgType.BINARY:
             return bytes(message.data)
         if message.type is WSMsgType.TEXT:
@@ -61,3 +59,11 @@ class WebSocketWire:
         if message.type is WSMsgType.CLOSE and message.data == _FAILED:
             raise ConnectionResetError(message.extra)
         raise ConnectionResetError("the other side has closed the connection")
+
+    async def _next(self) -> WSMessage:
+        if self._short == SHORT_AT_ONCE:
+            self._short = 0
+            await let_others()  # before anything is taken: who gives up here has lost nothing
+        message = await self._ws.receive()
+        self._short += message.type is not WSMsgType.BINARY or len(message.data) < SHORT_BYTES
+        return message

@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 from types import SimpleNamespace
 from typing import Any
+from unittest.mock import AsyncMock
 
 import pytest
 from aiohttp import WSMsgType, web
@@ -49,3 +50,11 @@ async def test_the_other_side_hears_why_it_has_ended() -> None:
     async with TestClient(RawTestServer(failing)) as client, client.ws_connect("/") as ws:
         with pytest.raises(ConnectionError, match=r"^gone ä+$"):
             await WebSocketWire(ws).receive()
+
+
+async def test_pings_are_answered_in_turns() -> None:
+    pings = [SimpleNamespace(type=WSMsgType.PING, data=b"")] * 3 * wires.SHORT_AT_ONCE
+    socket = AsyncMock(**{"receive.side_effect": [*pings, SimpleNamespace(type=WSMsgType.BINARY, data=b"x")]})
+    others = spawn(let_others(), name="others")
+    assert await WebSocketWire(socket).receive() == b"x"
+    assert (socket.pong.await_count, others.done()) == (len(pings), True)

@@ -124,7 +124,8 @@ class Obtain(msgspec.Struct, frozen=True):
 def key_of(origin: ImageOrigin) -> str:
     """Return what two requests for the same bytes from the same place have in common."""
     parts = (origin.protocol, origin.server, origin.fingerprint, origin.secret, origin.certificate, origin.project)
-    return hashlib.sha256(msgspec.json.encode((*parts, origin.confined))).hexdigest()
+    tenant = (origin.asked_for,) if origin.confined else ()  # nobody waits for another project's turn
+    return hashlib.sha256(msgspec.json.encode((*parts, origin.confined, *tenant))).hexdigest()
 
 
 class DownloadsActor(Actor):
@@ -340,7 +341,8 @@ class DownloadsActor(Actor):
         """Several may wait for one transfer, or nobody any more: the failure is a result."""
         renewing = spawn(self._renew(key), name="image: claim")
         try:
-            return await self._transfer(key, origin, project, pins)
+            async with self._remotes.turn(origin):
+                return await self._transfer(key, origin, project, pins)
         except (ApiError, OSError) as error:
             return error
         finally:

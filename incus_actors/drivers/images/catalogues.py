@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Callable, Mapping, Sequence
+from concurrent.futures import ThreadPoolExecutor
 from http.client import responses
 from typing import Final, Generic, TypeVar
 from urllib.parse import quote
@@ -28,6 +29,8 @@ _LISTS_MAX: Final = 8
 _CATALOGUES_MAX: Final = 8
 #: Of all catalogues that are kept, as they came: for callers who are limited to projects, and for others.
 _KEPT_BYTES_MAX: Final[Mapping[bool, int]] = {True: 32 << 20, False: 64 << 20}
+#: Not the threads that all other work needs, and one alone: several that compute leave the event loop no turn
+_OF_TENANTS: Final = ThreadPoolExecutor(1, "catalogues")
 
 
 class _Document(msgspec.Struct, Generic[T], frozen=True):
@@ -68,13 +71,14 @@ class Catalogues:
         self._kept[key] = kept
         if kept.catalogue.has(fingerprint):
             return kept
-        async with kept.lock:  # those who come meanwhile are answered by one question more, not by one each
-            try:
+        try:
+            async with kept.lock:  # those who come meanwhile are answered by one question more, not by one each
                 await self._refresh(kept, server, way, said)
                 kept.problem = None
-            except (StreamError, WebError) as error:
-                kept.problem = error
-        self._forget(confined=way.confined)
+        except (StreamError, WebError) as error:
+            kept.problem = type(error)(str(error))  # the error itself knows where it arose, and all that was read there
+        finally:
+            self._forget(confined=way.confined)
         return kept
 
     async def _refresh(self, kept: Kept, server: str, way: Way, said: Said) -> None:
@@ -93,7 +97,7 @@ class Catalogues:
             left -= lists[path].size_bytes
         if list(lists) != list(kept.lists) or any(lists[path] is not kept.lists[path] for path in lists):
             found = [image for one in lists.values() for image in one.content]
-            kept.catalogue = await asyncio.to_thread(Catalogue, found)
+            kept.catalogue = await _computed(way, lambda: Catalogue(found))
         kept.index, kept.lists = index, lists
 
     async def _document(
@@ -114,7 +118,7 @@ class Catalogues:
         wanted = (("If-None-Match", "Etag"), ("If-Modified-Since", "Last-Modified"))
         asking = {ask: answer.headers[name] for ask, name in wanted if name in answer.headers}
         try:
-            content = await asyncio.to_thread(read, answer.body)
+            content = await _computed(way, lambda: read(answer.body))
         except StreamError as error:
             raise StreamError(f'Failed decoding stream JSON from "{url}": {error}') from error
         return _Document(content, len(answer.body), asking)
@@ -128,6 +132,10 @@ class Catalogues:
                 return
             alike = alike[1:]
             size -= self._kept.pop(key).size_bytes
+
+
+async def _computed(way: Way, work: Callable[[], T]) -> T:
+    return await asyncio.get_running_loop().run_in_executor(_OF_TENANTS if way.confined else None, work)
 
 
 def below(server: str, path: str) -> str:

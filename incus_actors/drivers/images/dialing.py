@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import base64
 import http.client
+import io
 import socket
 import ssl
 from collections.abc import Callable, Mapping
@@ -19,6 +20,42 @@ from incus_actors.drivers.images.pulled import BrokenOffError, Line, WebError
 CONNECT_S: Final = 10.0
 SILENCE_S: Final = 30.0  #: a server that sends nothing for this long is asked again, or given up
 _HEAD_BYTES_MAX: Final = 16 << 10
+_LINES_BYTES_MAX: Final = 128 << 10  #: of headers, trailers and the like, with nothing of the file between them
+_STEPS: Final = 64  #: if so many reads bring less than _STEPS_BYTES of the file, the thread rests
+_STEPS_BYTES: Final = 32 << 10
+_REST_S: Final = 0.02
+
+
+class _Reader(io.BufferedReader):
+    """What an answer is read through. A thread that takes tiny pieces apart all the time leaves the event loop hardly a turn, and http.client
+    reads trailers and "100 Continue" for as long as they come."""
+
+    line: Line
+    _steps = _file_bytes = _lines_bytes = 0
+
+    def readline(self, size: int | None = -1, /) -> bytes:
+        """Raises OSError, WebError."""
+        found = super().readline(size)
+        self._lines_bytes += len(found)
+        if self._lines_bytes > _LINES_BYTES_MAX:
+            raise WebError("The server sends headers without end")
+        self._step()
+        return found
+
+    def read1(self, size: int = -1, /) -> bytes:
+        """Raises OSError, WebError."""
+        found = super().read1(size)
+        self._file_bytes += len(found)
+        self._lines_bytes = 0
+        self._step()
+        return found
+
+    def _step(self) -> None:
+        self._steps += 1
+        if self._steps == _STEPS:
+            if self._file_bytes < _STEPS_BYTES:
+                self.line.pause(_REST_S)
+            self._steps = self._file_bytes = 0
 
 
 def request(
@@ -47,7 +84,7 @@ def request(
             secure.do_handshake()
             check_certificate(secure.getpeercert(binary_form=True))
         sock.settimeout(SILENCE_S)
-        return _asked(sock, url, {**_authorization("Authorization", parts), **headers}, door if proxy else None)
+        return _asked(sock, line, url, {**_authorization("Authorization", parts), **headers}, door if proxy else None)
     except ssl.SSLError as error:
         raise WebError(f'Get "{url}": {_tls_reason(error)}') from error
     except (OSError, http.client.HTTPException) as error:
@@ -104,10 +141,17 @@ def _authorization(name: str, parts: SplitResult) -> dict[str, str]:
 
 
 def _asked(
-    sock: socket.socket, url: str, headers: Mapping[str, str], proxy: SplitResult | None
+    sock: socket.socket, line: Line, url: str, headers: Mapping[str, str], proxy: SplitResult | None
 ) -> http.client.HTTPResponse:
+    def answer(sock: socket.socket, method: str) -> http.client.HTTPResponse:
+        found = http.client.HTTPResponse(sock, method=method)
+        reader = _Reader(found.fp.detach())
+        reader.line, found.fp = line, reader
+        return found
+
     parts = urlsplit(url)
     connection = http.client.HTTPConnection(parts.hostname or "")
+    connection.response_class = answer  # type: ignore[assignment]
     connection.sock = sock
     target = f"{parts.path or '/'}{'?' if parts.query else ''}{parts.query}"
     sent = {"Host": parts.netloc.rpartition("@")[2], "Accept-Encoding": "identity", "Connection": "close", **headers}

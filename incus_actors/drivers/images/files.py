@@ -137,8 +137,10 @@ class ImageFileStore:
         """Write, hash, validate, accept; see ImageStore.add."""
         check = _Check(self._limits)
         begin = check.begin if turn is None else _later  # who has to wait for his turn looks at nothing before
+        # Nor does anybody else unpack it early: it may only say that it is the image which he waits for
+        shown_as = (expected_fingerprint or "") if turn is None else ""
         try:
-            async with self._receiving(metadata, rootfs, expected_fingerprint, progress, begin) as incoming:
+            async with self._receiving(metadata, rootfs, expected_fingerprint, shown_as, progress, begin) as incoming:
                 async with _settled(incoming), turn or contextlib.nullcontext():
                     if accept is not None:
                         await accept(incoming.fingerprint)
@@ -157,7 +159,7 @@ class ImageFileStore:
         progress: Progress | None = None,
     ) -> ImageFiles:
         """Write and hash; see ImageStore.copy."""
-        async with self._receiving(metadata, rootfs, fingerprint, progress, _later) as incoming:
+        async with self._receiving(metadata, rootfs, fingerprint, fingerprint, progress, _later) as incoming:
             async with _settled(incoming):
                 pass
             return await self._publish(incoming)
@@ -168,20 +170,20 @@ class ImageFileStore:
         metadata: Source,
         rootfs: Source | None,
         expected_fingerprint: str | None,
+        shown_as: str,
         progress: Progress | None,
         tables_came: Callable[[Path, Path | None], None],
     ) -> AsyncIterator[_Incoming]:
         """Write streams to files that are gone afterwards, unless they were published. `tables_came(metadata, rootfs)` is called if these can
-        be listed before they are whole."""
+        be listed before they are whole. Who waits for the image `shown_as` gets them while they come."""
         self._directory.mkdir(mode=0o700, parents=True, exist_ok=True)
         path = self._directory / f"{INCOMING}{uuid.uuid4().hex}"
         path_rootfs = None if rootfs is None else path.with_suffix(".rootfs")
-        expected = expected_fingerprint or ""
         receiver = Receiver(
             self._size_bytes_max,
             progress,
-            lambda arrival: self._announce(expected, path, path_rootfs, arrival),
-            lambda: expected in self._awaited,
+            lambda arrival: self._announce(shown_as, path, path_rootfs, arrival),
+            lambda: shown_as in self._awaited,
             lambda: tables_came(path, path_rootfs),
         )
         sound = False
@@ -199,7 +201,7 @@ class ImageFileStore:
         finally:
             if receiver.arrival is not None:
                 receiver.arrival.end(receiver.arrival.size_bytes, is_sound=sound)
-                self._arriving.pop(expected, None)
+                self._arriving.pop(shown_as, None)
             for one in (path, path_rootfs):
                 if one is not None:
                     one.unlink(missing_ok=True)

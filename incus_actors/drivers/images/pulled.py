@@ -23,6 +23,7 @@ from incus_actors.errors import MemberError
 PIECE_BYTES: Final = 256 << 10
 PAUSE_S: Final = 0.1  #: before the second attempt without a new byte; three times as long before each one after it
 _READ_BYTES: Final = 64 << 10
+_FEW_BYTES: Final = 16 << 10  #: a server that breaks off after each few can't keep a thread connecting all the time
 
 #: Takes the next bytes, in the thread of the download; the view is reused afterwards.
 Sink = Callable[[memoryview], None]
@@ -142,7 +143,7 @@ class Download:
             whole, error = False, f"{self.name}: {broken or type(broken).__name__}"
         if not whole:
             self.close()
-            self._line.pause(0)
+            self._line.pause(PAUSE_S if 0 < filled < _FEW_BYTES else 0)
             if not filled:
                 raise BrokenOffError(error)
         return filled

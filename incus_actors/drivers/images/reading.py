@@ -12,12 +12,15 @@ from collections.abc import AsyncIterator, Callable
 from contextlib import asynccontextmanager
 from functools import partial
 from typing import Final
+from weakref import WeakValueDictionary
 
 import msgspec
 
 from incus_actors.errors import MemberError
 
 READING_BYTES_MAX: Final = 128 << 20  #: twice what one server may say of its images
+#: Questions for one project, and as many transfers: what each answer costs the event loop, or a thread, is little only once
+AT_ONCE: Final = 4
 
 Said = Callable[[int], None]  #: told of so many bytes more
 
@@ -35,6 +38,11 @@ class ReadingRoom:
         self._max = bytes_max
         self._total = 0
         self._readings: list[_Reading] = []
+        self._turns: WeakValueDictionary[tuple[str, str], asyncio.Semaphore] = WeakValueDictionary()
+
+    def turn(self, project: str, what: str) -> asyncio.Semaphore:
+        """Return what is held while something of a kind is done for a project."""
+        return self._turns.setdefault((project, what), asyncio.Semaphore(AT_ONCE))
 
     @asynccontextmanager
     async def reading(self, project: str) -> AsyncIterator[Said]:
@@ -43,7 +51,7 @@ class ReadingRoom:
         limit = asyncio.timeout(None)
         reading = _Reading(project, limit)
         try:
-            async with limit:
+            async with self.turn(project, "question"), limit:
                 self._readings.append(reading)
                 try:
                     yield partial(self._said, reading)

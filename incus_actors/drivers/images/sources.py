@@ -9,7 +9,7 @@ from __future__ import annotations
 
 import secrets
 from collections.abc import AsyncIterator, Callable, Mapping
-from contextlib import asynccontextmanager
+from contextlib import AbstractAsyncContextManager, asynccontextmanager, nullcontext
 from typing import Any, Final
 from urllib.parse import quote, urlencode
 
@@ -77,6 +77,10 @@ class RemoteImages:
             return await self._found(origin, lambda _size: None)
         async with self._room.reading(project) as said:
             return await self._found(origin, said)
+
+    def turn(self, origin: ImageOrigin) -> AbstractAsyncContextManager[object]:
+        """Return what is held while an image is fetched from there, or brought there. Administrators wait for nobody."""
+        return self._room.turn(origin.asked_for, "transfer") if origin.confined else nullcontext()
 
     async def _found(self, origin: ImageOrigin, said: Said) -> Offer:
         match origin.protocol:
@@ -159,6 +163,8 @@ class RemoteImages:
         found = await self._object(origin, f"/1.0/images/{quote(wanted, safe='')}", said, secret=True)
         try:
             image = msgspec.convert(found, Image, strict=False)
+            if len(image.fingerprint) > _FINGERPRINT_LENGTH:
+                raise ValueError("its fingerprint is too long")
             if image.architecture:
                 architectures.number_of(image.architecture)
         except (msgspec.ValidationError, RecursionError, ValueError) as error:
@@ -186,7 +192,7 @@ class RemoteImages:
                 return ""
             raise
         target = alias.get("target")
-        return target if isinstance(target, str) else ""
+        return target if isinstance(target, str) and len(target) <= _FINGERPRINT_LENGTH else ""
 
     async def _object(self, origin: ImageOrigin, path: str, said: Said, *, secret: bool = False) -> dict[str, Any]:
         url = _incus_url(origin, path, secret=secret)

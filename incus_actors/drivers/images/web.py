@@ -11,6 +11,7 @@ import asyncio
 import os
 import socket
 import ssl
+import zlib
 from collections.abc import AsyncIterator, Callable, Mapping
 from contextlib import asynccontextmanager
 from functools import cache, partial
@@ -31,7 +32,7 @@ from incus_actors.drivers.images.names import Names, apart
 from incus_actors.drivers.images.pulled import BrokenOffError, Download, Line, Pulled
 from incus_actors.drivers.images.pulled import WebError as WebError
 from incus_actors.errors import ForbiddenError
-from incus_actors.short_socket import ShortSocket
+from incus_actors.short_socket import TENANT_MESSAGE_BYTES_MAX, ShortSocket
 from incus_actors.tasks import let_others
 
 REDIRECTS_MAX = 5
@@ -44,7 +45,7 @@ MESSAGE_BYTES_MAX = 16 << 20  #: of a websocket
 _NAT64 = ip_network("64:ff9b::/96")
 _COMPATIBLE = ip_network("::/96")  #: an old way to write an address of IPv4, which tunnels still follow
 #: ValueError: names, headers and forms that are none, as whoever has named the server can make them
-_FAILURES = (aiohttp.ClientError, OSError, ValueError)
+_FAILURES = (aiohttp.ClientError, OSError, ValueError, zlib.error)
 _REDIRECTS = frozenset((301, 302, 303, 307, 308))
 
 
@@ -117,10 +118,11 @@ class Web(Struct, frozen=True):
         """Return a whole document, `said` is told of so many bytes more. Raises WebError, ForbiddenError; also for one that is larger than
         `limit_bytes`."""
         shown = f'{method.capitalize()} "{url.partition("?")[0]}"'  # the rest may be a secret
+        sent = {"Accept-Encoding": "gzip", **(headers or {})}
         try:
-            async with asyncio.timeout(SMALL_S), self._open(url, way, headers or {}, method) as response:
+            async with asyncio.timeout(SMALL_S), self._open(url, way, sent, method) as response:
                 body = bytearray()
-                async for chunk in response.content.iter_any():
+                async for chunk in _unpacked(response):
                     body += chunk
                     said(len(chunk))
                     if len(body) > limit_bytes:
@@ -206,7 +208,8 @@ class Web(Struct, frozen=True):
 
     @asynccontextmanager
     async def websocket(self, url: str, way: Way) -> AsyncIterator[aiohttp.ClientWebSocketResponse]:
-        """Open a websocket to another server; nothing leads it elsewhere, and no proxy is used. Raises WebError, ForbiddenError."""
+        """Open a websocket to another server; nothing leads it elsewhere, and no proxy is used. Who reads it answers its pings: there may
+        be no end of them. Raises WebError, ForbiddenError."""
 
         def connect(address: Any) -> socket.socket:
             family, kind, protocol, _name, target = address
@@ -221,7 +224,8 @@ class Web(Struct, frozen=True):
             try:
                 timeout_ = aiohttp.ClientWSTimeout(ws_close=GOODBYE_S)
                 tls = await asyncio.to_thread(_tls, way)
-                ws = await session.ws_connect(url, ssl=tls, max_msg_size=MESSAGE_BYTES_MAX, timeout=timeout_)
+                most = TENANT_MESSAGE_BYTES_MAX if way.confined else MESSAGE_BYTES_MAX
+                ws = await session.ws_connect(url, ssl=tls, max_msg_size=most, timeout=timeout_, autoping=False)
             except _FAILURES as error:
                 raise WebError(f'Get "{shown}": {reason(error)}') from error
             async with ws:
@@ -231,9 +235,14 @@ class Web(Struct, frozen=True):
 
     @asynccontextmanager
     async def _open(
-        self, url: str, way: Way, headers: Mapping[str, str], method: str, data: AsyncIterator[bytes] | None = None
+        self,
+        url: str,
+        way: Way,
+        headers: Mapping[str, str],
+        method: str,
+        data: AsyncIterator[bytes] | None = None,
     ) -> AsyncIterator[aiohttp.ClientResponse]:
-        """Open an address, following redirects ourselves."""
+        """Open an address, following redirects ourselves. Nothing is unpacked: a few bytes may become megabytes."""
         proxy: str | None = None
 
         def connect(address: Any) -> socket.socket:
@@ -245,7 +254,9 @@ class Web(Struct, frozen=True):
 
         timeout = aiohttp.ClientTimeout(total=None, sock_connect=CONNECT_S, sock_read=SILENCE_S)
         connector = aiohttp.TCPConnector(socket_factory=connect, resolver=Names(way.tenant), force_close=True)
-        async with aiohttp.ClientSession(connector=connector, timeout=timeout, headers=self.headers) as session:
+        async with aiohttp.ClientSession(
+            connector=connector, timeout=timeout, headers=self.headers, auto_decompress=False
+        ) as session:
             trail = _Trail(url)
             while True:
                 proxy, tls = await apart(partial(self._as_now().hop, trail.url, way), way.tenant)
@@ -289,6 +300,20 @@ class Web(Struct, frozen=True):
 
 
 _REFUSED = "Certificate is restricted: images can be fetched from servers with public addresses only"
+
+
+async def _unpacked(response: aiohttp.ClientResponse) -> AsyncIterator[bytes]:
+    """Yield a document in small pieces. aiohttp loses the end of one that it still unpacks when the server hangs up. Raises zlib.error."""
+    is_packed = response.headers.get("Content-Encoding", "").lower() == "gzip"
+    unpacker = zlib.decompressobj(wbits=16 + zlib.MAX_WBITS)
+    async for chunk in response.content.iter_any():
+        if not is_packed:
+            yield chunk
+            continue
+        rest = chunk
+        while not unpacker.eof and (piece := unpacker.decompress(rest, CHUNK_BYTES)):
+            rest = unpacker.unconsumed_tail
+            yield piece
 
 
 def _parts(url: str) -> SplitResult:

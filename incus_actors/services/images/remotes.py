@@ -182,10 +182,13 @@ class RemoteImageService:
             asked_for=project,
         )
         told, loop = _teller(report), asyncio.get_running_loop()
-        began = loop.time()
-        await self._remotes.push(
-            files, target, lambda part, done, total: told(part, done, total, int(done / max(loop.time() - began, 1e-3)))
-        )
+        async with self._remotes.turn(target):
+            began = loop.time()
+            await self._remotes.push(
+                files,
+                target,
+                lambda part, done, total: told(part, done, total, int(done / max(loop.time() - began, 1e-3))),
+            )
 
     async def refresh(self, record: ImageRecord, source: ImageUpdateSource, report: Report) -> bool:
         """Replace an image by a newer one from its source; return whether there was one. Raises ApiError."""

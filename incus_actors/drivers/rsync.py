@@ -24,6 +24,9 @@ _SUMS: Final = ("--checksum",)
 #: rsync wants a remote shell to talk through. Ours joins it with the standard input and output that it was started with, and ends as
 #: soon as the other side has said all: rsync waits for that.
 _KEEP: Final = ("sh", "-c", 'exec "$@" 3<&0 4>&1 </dev/null >/dev/null', "rsync")
+#: It keeps the list of files in memory, some hundred bytes for each, and who sends says how long that is.
+TENANT_MEMORY_BYTES: Final = 256 << 20
+_BOUNDED: Final = ("sh", "-c", f'ulimit -d {TENANT_MEMORY_BYTES >> 10} && exec "$@"', "rsync")
 _SHELL: Final = "sh -c 'exec 5<&0; cat <&5 >&4 & exec cat <&3'"
 
 
@@ -65,16 +68,18 @@ async def send(source: Path, wire: Wire, *, whole: bool, sums: bool = False) -> 
     await _converse(wire, *command, within=commands.Within(live=(source,)))
 
 
-async def receive(target: Path, wire: Wire, *, whole: bool, sums: bool = False) -> None:
-    """Let `target` become what a directory at the other end is, which `send`s it or is sent by a real Incus. Raises DriverError,
-    ConnectionError."""
+async def receive(target: Path, wire: Wire, *, whole: bool, sums: bool = False, of_tenant: bool = False) -> None:
+    """Let `target` become what a directory at the other end is, which `send`s it or is sent by a real Incus. `of_tenant`: a caller who is
+    limited to projects says who that is. Raises DriverError, ConnectionError."""
     flags = "-lHogDtpAXre.iLsfx" if whole else "-vlogDtpre.iLsfx"
     options = (
         _WHOLE if whole else ("--numeric-ids", "--devices", "--partial", "--sparse", "--modify-window=-1", "--xattrs")
     )
     plain = () if whole else (*SILENCE, "--delete")
     command = ("rsync", "--server", flags, *options, *plain, *(_SUMS if sums else ()), ".", f"{target}/")
-    await _converse(wire, *command, within=commands.Within(writes=(target,)))
+    await _converse(
+        wire, *(_BOUNDED if of_tenant else ()), *command, within=commands.Within(writes=(target,), patient=of_tenant)
+    )
 
 
 async def _converse(wire: Wire, *command: str, within: commands.Within) -> None:

@@ -13,6 +13,7 @@ from typing import TYPE_CHECKING, Final
 from msgspec import Struct
 
 from incus_actors.drivers.images.web import Way
+from incus_actors.errors import BadRequestError
 from incus_actors.gateway.operations import OperationReport
 from incus_actors.gateway.websockets import SocketSet
 from incus_actors.gateway.wires import WebSocketWire
@@ -25,6 +26,9 @@ if TYPE_CHECKING:
     from incus_actors.model.caller import Caller
 
 CONNECT_S: Final = 60.0  #: for the other server: its part of the request may still wait for its turn
+OF_TENANT_MAX: Final = (
+    16  #: at a time, for one caller who is limited to projects: each has two connections, and programs of the host
+)
 
 
 class Migrations(Struct, frozen=True):
@@ -35,6 +39,19 @@ class Migrations(Struct, frozen=True):
 
     def begin(self, transfer: Transfer, *, project: str | None, caller: Caller) -> Operation:
         """Start the operation of a transfer, over a line to its peer; without one, to whoever connects to it. Raises BadRequestError."""
+        if caller.limited and self._of(caller) >= OF_TENANT_MAX:
+            raise BadRequestError(f"{OF_TENANT_MAX} transfers of this client are running: wait for some to end")
+        operation = self._begun(transfer, project, caller)
+        operation.is_transfer = True
+        return operation
+
+    def _of(self, caller: Caller) -> int:
+        return sum(
+            one.is_transfer and one.caller is not None and one.caller.username == caller.username
+            for one in self.operations.running()
+        )
+
+    def _begun(self, transfer: Transfer, project: str | None, caller: Caller) -> Operation:
         peer = transfer.peer
         if peer is not None:
             peer.check()
@@ -47,7 +64,7 @@ class Migrations(Struct, frozen=True):
                 run=lambda operation: self._dialled(operation, peer, transfer, way),
                 caller=caller,
             )
-        sockets = SocketSet((CONTROL, FILES), timeout_s=CONNECT_S, for_strangers=True)
+        sockets = SocketSet((CONTROL, FILES), timeout_s=CONNECT_S, for_strangers=True, of_tenant=caller.limited)
         return self.operations.create(
             kind="websocket",
             description=transfer.description,

@@ -124,6 +124,7 @@ class Operation:
         self.sockets: SocketSet | None = None
         #: Somebody without a certificate reads or writes through it (daemon/lost_rights.py)
         self.open_to_others = False
+        self.is_transfer = False  #: with another server (migrations.py)
         self.status_code = PENDING
         self.err = ""
         self.created_ns = self.updated_ns = registry.clock_ns()

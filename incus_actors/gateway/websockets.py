@@ -20,9 +20,11 @@ import msgspec
 from aiohttp import WSCloseCode, WSMsgType, hdrs, web
 
 from incus_actors.errors import BadRequestError, ForbiddenError, MemberError
+from incus_actors.gateway.access import CALLER
 from incus_actors.gateway.channels import CHANNEL, ChannelSocket
 from incus_actors.gateway.silence import all_sent, is_backed_up
 from incus_actors.memory import untie
+from incus_actors.short_socket import TENANT_MESSAGE_BYTES_MAX
 from incus_actors.tasks import spawn
 
 _log = logging.getLogger(__name__)
@@ -51,13 +53,15 @@ class _Socket(web.WebSocketResponse):
         return closed
 
 
-async def accept_websocket(request: web.Request) -> web.WebSocketResponse:
-    """Upgrade `request` as Incus does: no compression, no subprotocol, any message up to 16 MiB."""
+async def accept_websocket(request: web.Request, most_bytes: int = MESSAGE_BYTES_MAX) -> web.WebSocketResponse:
+    """Upgrade `request` as Incus does: no compression, no subprotocol. A message has `most_bytes`, one of a tenant no more than his are."""
     if CHANNEL in request:
         direct = ChannelSocket(request[CHANNEL])
         await direct.prepare(request)
         return direct
-    ws = _Socket(compress=False, max_msg_size=MESSAGE_BYTES_MAX, timeout=LINGER_S)
+    if CALLER in request and request[CALLER].limited:
+        most_bytes = min(most_bytes, TENANT_MESSAGE_BYTES_MAX)
+    ws = _Socket(compress=False, max_msg_size=most_bytes, timeout=LINGER_S)
     await ws.prepare(request)
     return ws
 
@@ -159,7 +163,7 @@ class SocketSet:
     """The websockets of one operation, found by secret. `required` must all connect before work begins.
 
     `fds()` goes into the operation's metadata; the control socket is optional and may come at any time. `for_strangers`: a secret is
-    enough to connect, for servers that don't know each other.
+    enough to connect, for servers that don't know each other. `of_tenant`: whoever connects does so for a caller who is limited to projects.
     """
 
     def __init__(
@@ -169,7 +173,9 @@ class SocketSet:
         required: Iterable[str] | None = None,
         timeout_s: float = CONNECT_TIMEOUT_S,
         for_strangers: bool = False,
+        of_tenant: bool = False,
     ) -> None:
+        self._message_bytes_max = TENANT_MESSAGE_BYTES_MAX if of_tenant else MESSAGE_BYTES_MAX
         self.for_strangers = for_strangers
         self._secrets = {name: secrets.token_hex(32) for name in names}
         self._required = frozenset(self._secrets if required is None else required)
@@ -211,7 +217,7 @@ class SocketSet:
         if request.headers.get(hdrs.UPGRADE, "").lower() != "websocket":
             raise BadRequestError("websocket: the client is not using the websocket protocol")
         self._taken.add(name)
-        ws = await accept_websocket(request)
+        ws = await accept_websocket(request, self._message_bytes_max)
         socket = OperationSocket(name, ws, request)
         future = self._connected[name]
         if self._closed or future.done():

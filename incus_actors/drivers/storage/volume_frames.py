@@ -15,6 +15,7 @@ from msgspec import Struct
 
 from incus_actors.drivers.base import DriverError
 from incus_actors.errors import ApiError
+from incus_actors.tasks import let_others
 
 _MAGIC = b"IAvolume1"
 _END = b"\xff\xff\xff\xffend."
@@ -22,6 +23,8 @@ _FAILED = b"\xff\xff\xff\xfe"  #: instead of the size of a piece; the reason fol
 _REASON_BYTES_MAX = 4 << 10
 _PIECE_BYTES_MAX = 8 << 20
 _HEAD_BYTES_MAX = 8 << 20
+_HEAD_VALUES_MAX = 100_000  #: they are made on the event loop
+_PIECES_AT_ONCE = 64  #: before others have their turn: what has come at once may be pieces of a byte each
 HELD = "The stream of a volume"
 
 
@@ -93,6 +96,7 @@ class Unpacking:
         self._chunk, self._at = b"", 0  #: what has come last, and how much of it was taken
         self._open = False
         self._size = 0  #: what is still to come of the current piece
+        self._pieces = 0
 
     async def _some(self, most: int) -> bytes:
         """Return the next bytes as they have come: gathering them would copy every byte of a volume three times."""
@@ -120,8 +124,11 @@ class Unpacking:
         size = int.from_bytes(await self._take(4), "big")
         if size > _HEAD_BYTES_MAX:
             raise DriverError(f"{HELD} is damaged")
+        data = await self._take(size)
+        if sum(map(data.count, b"[{,")) > _HEAD_VALUES_MAX:
+            raise DriverError(f"{HELD} is damaged")
         try:
-            found = json.loads(await self._take(size))
+            found = json.loads(data)
             head = Head(str(found["form"]), tuple(str(item) for item in found["items"]))
         except (ValueError, KeyError, TypeError, RecursionError) as error:
             raise DriverError(f"{HELD} is damaged") from error
@@ -156,6 +163,9 @@ class Unpacking:
 
     async def _next_size(self) -> int:
         """Return that of the next piece, 0 at the end of an item. Raises DriverError."""
+        self._pieces += 1
+        if self._pieces % _PIECES_AT_ONCE == 0:
+            await let_others()
         mark = await self._take(4)
         if mark == _FAILED:
             size = min(int.from_bytes(await self._take(4), "big"), _REASON_BYTES_MAX)

@@ -86,10 +86,10 @@ class VolumeFiles:
                 await rsync.send(source, wire, whole=True, sums=sums)
 
 
-async def receive(path: Path, wire: Wire, *, whole: bool, sums: bool = False) -> None:
+async def receive(path: Path, wire: Wire, *, whole: bool, sums: bool = False, of_tenant: bool = False) -> None:
     """As `rsync.receive`, but whoever sends may go. Raises MemberError then, DriverError."""
     try:
-        await rsync.receive(path, wire, whole=whole, sums=sums)
+        await rsync.receive(path, wire, whole=whole, sums=sums, of_tenant=of_tenant)
     except ConnectionError as error:
         raise MemberError(f"{_BROKEN}: {error}") from error
 

@@ -147,3 +147,21 @@ async def test_a_head_that_is_nested_without_end_is_damaged():
     head = b"[" * 5000
     with pytest.raises(DriverError, match="damaged"):
         await Unpacking(stream(b"IAvolume1" + len(head).to_bytes(4, "big") + head, 1000)).head()
+
+
+async def test_a_head_of_very_many_values_is_not_read():
+    head = b'{"form":"tar","items":[' + b"[]," * 60_000 + b'""]}'
+    with pytest.raises(DriverError, match="damaged"):
+        await Unpacking(stream(b"IAvolume1" + len(head).to_bytes(4, "big") + head)).head()
+
+
+async def test_pieces_of_a_byte_keep_nobody_waiting():
+    async def at_once():
+        yield (await packed({"s1": b"", "s2": b"", "": b""}))[:-20] + b"\0\0\0\1x" * 200 + bytes(4)
+
+    unpacking, others = Unpacking(at_once()), spawn(let_others(), name="others")
+    await unpacking.head()
+    _, chunks = await anext(parts := unpacking.parts())
+    assert len([chunk async for chunk in chunks]) == 200
+    assert others.done()
+    await parts.aclose()

@@ -29,6 +29,7 @@ from incus_actors.tasks import spawn
 with lazy.imports():
     from incus_actors.gateway.websockets import accept_websocket, keepalive
 
+_SAID_BYTES_MAX = 4096  #: who listens to events has nothing to say
 _SECRET = re.compile(r"[0-9a-f]{64}")
 EVENT_TYPES = frozenset({"operation", "lifecycle", "logging", "network-acl"})
 
@@ -238,7 +239,7 @@ async def follow_events(request: web.Request) -> web.StreamResponse:
     strict = caller(request).projects is not None
     subscription = await hub.listen(types, projects, strict=strict, on_overflow=drop)
     try:
-        ws = await accept_websocket(request)
+        ws = await accept_websocket(request, _SAID_BYTES_MAX)
         async with keepalive(ws):
             await _send_events(ws, subscription, request)
     finally:

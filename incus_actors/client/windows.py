@@ -10,6 +10,8 @@ from collections import deque
 
 from incus_actors.client.wire import STREAM_WINDOW, Data
 
+_PIECE_BYTES = 128
+
 
 class Window:
     """`size` bytes may be under way."""
@@ -68,9 +70,14 @@ class Incoming:
         self._over: ConnectionError | None = None
         self._ended = False
 
+    @property
+    def memory_bytes(self) -> int:
+        """About how much it takes: an empty piece does, too."""
+        return self.held + len(self._queue) * _PIECE_BYTES
+
     def put(self, data: Data) -> bool:
         """Keep one; False when the sender doesn't keep to the window."""
-        self.held += len(data.data)
+        self.held += len(data.data) + len(data.error)
         self._queue.append(data)
         self._arrived.set()
         return self.held <= 2 * STREAM_WINDOW and len(self._queue) <= STREAM_WINDOW // 64

@@ -57,6 +57,8 @@ HELD_MAX: Final = 64 << 20
 READS_AT_ONCE: Final = 32
 _WAITS: Final = frozenset({"operations.wait.get"})  #: an answer that isn't made before something has happened
 PATTERN_MAX: Final = 300  #: characters of what is watched
+NAME_MAX: Final = 200
+_ENTRY_BYTES: Final = 200  #: of memory, for a name with its value, however short they are
 _JSON = msgspec.json.Encoder()
 
 
@@ -131,6 +133,8 @@ class Session:
     def _begin(self, call: Call) -> None:
         if call.id <= 0 or call.id in self._running:
             raise BrokenRulesError(f"call {call.id} is taken")
+        if len(call.name) > NAME_MAX:
+            raise BrokenRulesError(f"the name of a call has {NAME_MAX} characters at most")
         if len(call.once) not in (0, ONCE_BYTES):
             raise BrokenRulesError(f"the id of a change has {ONCE_BYTES} bytes")
         if len(self._running) >= CALLS_MAX or (self._share.calls >= TENANT_CALLS_MAX and self.caller.limited):
@@ -266,6 +270,13 @@ class Session:
             running.end("the script has gone")
 
 
+def _memory_of(call: Call) -> int:
+    """Return about how many bytes a call takes. Its words are there several times: in an address, a request and maybe an error."""
+    maps = (call.parameters, call.query, call.headers)
+    words = sum(sum(map(len, one)) + sum(map(len, one.values())) for one in maps)
+    return len(call.body) + 4 * words + _ENTRY_BYTES * sum(map(len, maps))
+
+
 class _Running:
     """One call: the outlet of a long answer, the channel of a talk, the source of a long body."""
 
@@ -279,6 +290,7 @@ class _Running:
         self.task: asyncio.Task[None] | None = None
         self._session = session
         self._weight = 0
+        self._call_bytes = _memory_of(call)
         self._has_turn = False
 
     async def take_turn(self) -> None:
@@ -294,7 +306,7 @@ class _Running:
 
     def weigh(self, *, over: bool = False) -> None:
         """Have the session count how many bytes of this call lie here."""
-        before, self._weight = self._weight, 0 if over else self.incoming.held + len(self.call.body)
+        before, self._weight = self._weight, 0 if over else self.incoming.memory_bytes + self._call_bytes
         self._session.hold(self._weight - before)
 
     def end(self, reason: str) -> None:

@@ -127,8 +127,8 @@ async def test_what_nobody_has_taken_counts_for_the_caller(house: House, monkeyp
         two.session.take(Call(1, "images.create", body=b"x" * 600))
     two.session.close()
     await turns()
-    one.session.take(Data(1, b"x" * 300))
-    assert share.held == 900
+    one.session.take(Data(1, b"x" * 200))
+    assert 800 < share.held < 1000, "with what a piece takes by itself"
     cast(Routes, house.routes).may_end.set()
     await turns()
     assert (share.held, share.calls) == (0, 0)
@@ -226,3 +226,20 @@ async def test_an_answer_that_breaks_off_for_a_known_reason_leaves_no_traceback(
     await until(lambda: script.heard)
     assert script.heard[0].error == "the answer broke off: stopped"
     assert not any(record.exc_info for record in caplog.records)
+
+
+@pytest.mark.parametrize("where", ["name", "query", "error", "empty pieces"])
+async def test_all_that_a_script_sends_counts(house: House, monkeypatch: pytest.MonkeyPatch, where: str) -> None:
+    monkeypatch.setattr(sessions, "HELD_MAX", 100_000)
+    session = Script(house, Share()).session
+    session.take(Call(1, "instances.create", more=True))
+    messages: list[Any] = {
+        "name": [Call(2, "n" * 200_000)],
+        "query": [Call(2, "instances.get", query={f"{number:x}": "" for number in range(1000)})],
+        "error": [Data(1, error="e" * 200_000)],
+        "empty pieces": [Data(1)] * 1000,
+    }[where]
+    with pytest.raises(BrokenRulesError):
+        list(map(session.take, messages))
+    session.close()
+    await turns()

@@ -9,6 +9,9 @@ from typing import Any
 
 PARTS_MAX = 20_000  #: of a file that is read in the daemon: a tenth of a second
 UNFOLDED_MAX = 8 << 20  #: characters and values with every reference written out; a file of 1 MiB without any has fewer
+#: What a number counts as a key: its maker chooses its hash, and a map of equal ones costs the square of their number
+_NUMBER_AS_KEY = 4 << 10
+_NUMBERS = ("tag:yaml.org,2002:int", "tag:yaml.org,2002:float")
 
 
 def load(content: bytes, *, parts_max: int = PARTS_MAX, times: bool = True) -> Any:
@@ -50,6 +53,7 @@ def unfolded(node: Any, known: dict[int, int]) -> int:
         parts = node.value if isinstance(node.value, list) else ()
         inner = [part for item in parts for part in (item if isinstance(item, tuple) else (item,))]
         own = len(node.value) if isinstance(node.value, str) else 0
+        own += _NUMBER_AS_KEY * sum(isinstance(item, tuple) and item[0].tag in _NUMBERS for item in parts)
         known[id(node)] = 8 + own + sum(unfolded(part, known) for part in inner)
     return known[id(node)]
 

@@ -15,3 +15,11 @@ def test_it_is_written_by_libyaml_and_without_references(monkeypatch: pytest.Mon
     written = bounded_yaml.dump({"one": config, "other": config})
     assert b"&id" not in written
     assert bounded_yaml.load(written) == {"one": config, "other": config}
+
+
+def test_few_keys_are_numbers() -> None:
+    """Those with one hash kept the thread that reads and writes everybody's indexes for minutes."""
+    lines = [b"%d: 1\n" % (number * (2**61 - 1)) for number in range(3000)]
+    assert len(bounded_yaml.load(b"".join(lines[:100]))) == 100
+    with pytest.raises(ValueError, match="too much"):
+        bounded_yaml.load(b"".join(lines))

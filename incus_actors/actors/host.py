@@ -65,6 +65,7 @@ INSTANCES_PATH = "instances"  #: InstancesSupervisor; its children are InstanceA
 STATES_PATH = "instance-states"
 PACKING_MAX = 4  #: archives that are made or read at the same time for one certificate that is limited to projects
 LAUNCHED_S = 3.0  #: after an instance was made the next one may still follow
+WAITING_MAX = 64  #: with those that have their turn: each keeps the configuration of what it is about in memory
 IMAGES_MAX = 4  #: images that have come in and are read at the same time, for everybody but administrators
 IMAGES_OF_ONE = 2  #: of these, for one project: the others needn't wait behind it
 STORAGE_PATH = "storage"
@@ -167,18 +168,24 @@ class PackingTurns:
     def __init__(self) -> None:
         self._turns: weakref.WeakValueDictionary[str, asyncio.Semaphore] = weakref.WeakValueDictionary()
         self._projects: weakref.WeakValueDictionary[str, asyncio.Semaphore] = weakref.WeakValueDictionary()
+        self._wanted = Counter[str]()
         self._images = asyncio.Semaphore(IMAGES_MAX)
 
     @contextlib.asynccontextmanager
     async def turn(self, caller: Caller | None) -> AsyncIterator[None]:
         """Do it in this block. Who is limited to projects waits while PACKING_MAX of theirs are under way: each keeps programs of the host
-        busy, with a lot of memory, for as long as its maker likes."""
+        busy, with a lot of memory, for as long as its maker likes. Raises BadRequestError if too many wait."""
         if caller is None or not caller.limited:
             with _hurry():
                 yield
             return
-        async with self._turns.setdefault(caller.username, asyncio.Semaphore(PACKING_MAX)):
-            yield
+        if self._wanted[caller.username] >= WAITING_MAX:
+            raise BadRequestError(
+                f"{WAITING_MAX} backups and images of this client are under way: wait for some to end"
+            )
+        with among(self._wanted, caller.username):
+            async with self._turns.setdefault(caller.username, asyncio.Semaphore(PACKING_MAX)):
+                yield
 
     @contextlib.asynccontextmanager
     async def image(self, project: str | None) -> AsyncIterator[None]:

@@ -109,7 +109,7 @@ class InstanceMigrationService:
         """Send it, and return when the other server has it. Raises ApiError."""
         record = departing.record
         index = await self._backups.description(record, alone=departing.alone)
-        rows = [] if departing.alone else [row for row in self._snapshots.rows(record) if not row.phase]
+        rows = [] if departing.alone else [row for row in self._snapshots.rows(record, whole=False) if not row.phase]
         header = Header(
             snapshots=tuple(OfferedSnapshot(row.name, second(row.created_at)) for row in rows),
             idmap=bases_of_files(index),
@@ -188,7 +188,7 @@ class InstanceMigrationService:
         limited: bool,
     ) -> None:
         """Bring an instance up to date with that of another server. Raises ApiError; then its files are what they were."""
-        own = self._snapshots.rows(target)
+        own = self._snapshots.rows(target, whole=False)
         alone = post.source.instance_only
 
         async def receive(arrival: Arrival) -> None:

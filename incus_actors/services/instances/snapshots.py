@@ -75,9 +75,9 @@ class InstanceSnapshotService:
         record = self._life.record(project, name)
         return [shown(record, row) for row in self.rows(record)]
 
-    def rows(self, record: InstanceRecord) -> list[InstanceSnapshotRow]:
-        """Return the rows of an instance's snapshots, the oldest first."""
-        return queries.snapshots(self._host.database(), [record.id]).get(record.id, [])
+    def rows(self, record: InstanceRecord, *, whole: bool = True) -> list[InstanceSnapshotRow]:
+        """Return the rows of an instance's snapshots, the oldest first; not `whole`: without configuration and devices."""
+        return queries.snapshots(self._host.database(), [record.id], whole=whole).get(record.id, [])
 
     def get(self, project: str, name: str, snapshot: str) -> InstanceSnapshot:
         """Return one snapshot. Raises NotFoundError."""
@@ -85,9 +85,9 @@ class InstanceSnapshotService:
         return shown(record, self._row(record, snapshot))
 
     def _row(self, record: InstanceRecord, snapshot: str) -> InstanceSnapshotRow:
-        for row in self.rows(record):
-            if row.name == snapshot:
-                return row
+        for row in self.rows(record, whole=False):
+            if row.name == snapshot and (found := queries.by_id(self._host.database(), row.id)) is not None:
+                return found
         raise NotFoundError(
             f'Failed to fetch snapshot "{snapshot}" of instance "{record.name}" in project "{record.project}":'
             " Instance_snapshot not found"
@@ -100,7 +100,7 @@ class InstanceSnapshotService:
         record = self._life.record(project, name)
         project_guard.check_may(self._host.database(), project, "snapshot")
         if not post.name:
-            taken = {row.name for row in self.rows(record)}
+            taken = {row.name for row in self.rows(record, whole=False)}
             post.name = next_name(record.expanded_config.get("snapshots.pattern", ""), taken, self._now())
         if "/" in post.name:
             raise BadRequestError('Invalid snapshot name: Cannot contain "/"')
@@ -142,7 +142,7 @@ class InstanceSnapshotService:
             stateful=post.stateful,
         )
         failed = f'Failed creating instance snapshot record "{post.name}": '
-        known = [row.name for row in self.rows(record)]
+        known = [row.name for row in self.rows(record, whole=False)]
         await self._host.check_new_snapshot(self._host.volume_of(record), post.name, known)
         volumes = await attached_snapshots.to_create(self._host, record, post.name)
         with self._plans.new("instance_snapshot.create", details=volumes) as plan:
@@ -223,7 +223,7 @@ class InstanceSnapshotService:
         if "/" in new:
             raise BadRequestError('Invalid snapshot name: Cannot contain "/"')
         check_name(new)
-        if any(row.name == new for row in self.rows(record)):
+        if any(row.name == new for row in self.rows(record, whole=False)):
             raise ConflictError(f"Name '{name}/{new}' already in use")
 
     async def rename(self, project: str, name: str, snapshot: str, new: str, caller: Caller | None = None) -> None:
@@ -231,7 +231,9 @@ class InstanceSnapshotService:
         record = self._life.record(project, name)
         snapshot_plans.check_no_plan(self._host, record.id)
         found = self._row(record, snapshot)
-        await self._host.check_new_snapshot(self._host.volume_of(record), new, [row.name for row in self.rows(record)])
+        await self._host.check_new_snapshot(
+            self._host.volume_of(record), new, [row.name for row in self.rows(record, whole=False)]
+        )
         with self._plans.new("instance_snapshot.rename", found.id, {snapshot_plans.NAME: new}) as plan:
             free = plan_transactions.instance_snapshot_names(record.id).free(new)
             await self._plans.begin(plan, transactions.still_there(found.id), plan_transactions.alone(record.id), *free)

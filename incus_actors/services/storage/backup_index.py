@@ -6,16 +6,18 @@ is slow, and imported only then); must never take types from an uploaded file fo
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from functools import partial
 from typing import Any, Final, TypeVar
 
-from msgspec import Struct
+from msgspec import Struct, json
 
 from incus_actors.drivers.helpers import bounded_yaml
-from incus_actors.errors import BadRequestError
+from incus_actors.errors import BadRequestError, ConflictError
 from incus_actors.model.instances import ZERO_TIME
 from incus_actors.services.storage.snapshots import check_snapshot_name, normal_time
-from incus_actors.state.queries.volumes import SnapshotRow, VolumeRow
+from incus_actors.state.queries.volumes import SnapshotRow, VolumeRow, snapshots_by_ids
+from incus_actors.state.reader import Reader
 from incus_actors.state.transactions.instance_snapshots import NewInstanceSnapshot
 
 S = TypeVar("S", "IndexSnapshot", NewInstanceSnapshot)
@@ -47,9 +49,87 @@ class BackupIndex(Struct, frozen=True):
     snapshots: tuple[IndexSnapshot, ...]
 
 
-def dump_index(row: VolumeRow, snapshots: Sequence[SnapshotRow], *, optimized: bool) -> bytes:
-    """Return index.yaml of a volume."""
+class OneByOne(Struct, frozen=True):
+    """A list in a document whose items are made when they are written: all snapshots together may say as much as a project has room for,
+    twice over. Making one raises ApiError."""
 
+    items: Sequence[Callable[[], Any]]
+
+
+def _has_list(value: Any) -> bool:
+    return isinstance(value, dict) and any(isinstance(one, OneByOne) for one in value.values())
+
+
+def yaml_parts(document: Mapping[str, Any]) -> Iterator[Callable[[], bytes]]:
+    """Give what writes the parts of a document as YAML, for a thread. Raises ApiError."""
+    before: tuple[str, ...] = ()
+    for path, value in _parts(document, ()):
+        is_open = sum(path[: depth + 1] == before[: depth + 1] for depth in range(len(path)))
+        yield partial(_yaml_below, path, value, is_open)
+        before = path
+
+
+def _parts(document: Mapping[str, Any], path: tuple[str, ...]) -> Iterator[tuple[tuple[str, ...], Any]]:
+    for key, value in document.items():
+        if isinstance(value, OneByOne) and value.items:
+            yield from (((*path, key), [make()]) for make in value.items)
+        elif _has_list(value):
+            yield from _parts(value, (*path, key))
+        else:
+            yield path, {key: [] if isinstance(value, OneByOne) else value}
+
+
+def _yaml_below(path: Sequence[str], value: Any, written: int) -> bytes:
+    """Return a value as it stands below these keys, without the lines of those that are `written` already."""
+    for key in reversed(path):
+        value = {key: value}
+    return bounded_yaml.dump(value).split(b"\n", written)[-1]
+
+
+def json_parts(value: Any) -> Iterator[bytes]:
+    """Give a document as JSON. Raises ApiError."""
+    if isinstance(value, OneByOne):
+        yield b"["
+        for number, make in enumerate(value.items):
+            yield b"," * bool(number) + json.encode(make())
+        yield b"]"
+    elif _has_list(value):
+        for number, (key, one) in enumerate(value.items()):
+            yield (b"," if number else b"{") + json.encode(key) + b":"
+            yield from json_parts(one)
+        yield b"}"
+    else:
+        yield json.encode(value)
+
+
+def changed_meanwhile(name: str) -> ConflictError:
+    """Return what is raised for a snapshot that was to be described."""
+    return ConflictError(f'Snapshot "{name}" has been renamed or deleted meanwhile')
+
+
+def snapshots_of(database: Callable[[], Reader], row: VolumeRow, snapshots: Sequence[SnapshotRow]) -> OneByOne:
+    """Return what archives and other servers are told of these snapshots of a custom volume; their configuration is read then."""
+
+    def told(wanted: SnapshotRow) -> dict[str, Any]:
+        found = snapshots_by_ids(database(), [wanted.id])
+        if [one.name for one in found] != [wanted.name]:
+            raise changed_meanwhile(wanted.name)
+        return {
+            "description": wanted.description,
+            "expires_at": wanted.expires_at or ZERO_TIME,
+            "name": wanted.name,
+            "config": dict(found[0].config),
+            "content_type": row.content,
+            "created_at": wanted.created_at,
+        }
+
+    return OneByOne([partial(told, one) for one in snapshots])
+
+
+def index_of(
+    database: Callable[[], Reader], row: VolumeRow, snapshots: Sequence[SnapshotRow], *, optimized: bool
+) -> dict[str, Any]:
+    """Return index.yaml of a volume."""
     config: dict[str, Any] = {
         "volume": {
             "config": dict(row.config),
@@ -64,18 +144,8 @@ def dump_index(row: VolumeRow, snapshots: Sequence[SnapshotRow], *, optimized: b
         },
     }
     if snapshots:
-        config["volume_snapshots"] = [
-            {
-                "description": snapshot.description,
-                "expires_at": snapshot.expires_at or ZERO_TIME,
-                "name": snapshot.name,
-                "config": dict(snapshot.config),
-                "content_type": row.content,
-                "created_at": snapshot.created_at,
-            }
-            for snapshot in snapshots
-        ]
-    index = {
+        config["volume_snapshots"] = snapshots_of(database, row, snapshots)
+    return {
         "name": row.name,
         "backend": row.driver,
         "pool": row.pool,
@@ -85,7 +155,6 @@ def dump_index(row: VolumeRow, snapshots: Sequence[SnapshotRow], *, optimized: b
         "type": row.type,
         "config": config,
     }
-    return bounded_yaml.dump(index)
 
 
 def load_yaml(data: bytes) -> Mapping[str, Any]:

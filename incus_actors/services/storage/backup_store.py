@@ -8,10 +8,10 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
-from collections.abc import AsyncGenerator, AsyncIterator, Callable, Collection, Iterable, Iterator, Mapping
+from collections.abc import AsyncGenerator, AsyncIterator, Awaitable, Callable, Collection, Iterable, Iterator, Mapping
 from functools import partial
 from pathlib import Path
-from typing import TypeVar
+from typing import Any, BinaryIO, TypeVar
 
 from msgspec import Struct, field
 
@@ -54,24 +54,27 @@ from incus_actors.state.transactions.volumes import NewBackup
 
 with lazy.imports():
     from incus_actors.drivers.storage.spool import as_file, save
+    from incus_actors.services.storage.backup_index import yaml_parts
     from incus_actors.services.storage.snapshots import check_snapshot_name, normal_time
 
 T = TypeVar("T")
 
 UPLOAD = "upload-"  #: begins the names of archives that come in
+DOCUMENT_BYTES_MAX = 256 << 20  #: of an index that is written: it waits on the daemon's disk
 
 
 class Contents(Struct, frozen=True):
     """What goes into an archive. `index(optimized)` gives index.yaml; `beside`: files that the volume's tree lacks (or that
-    take the place of its own), by their names there, as functions of the snapshot's name, "" for the volume. `check` raises ApiError unless
+    take the place of its own), by their names there, as functions of the snapshot's name, "" for the volume; `prepare` is awaited when it is its turn. `check` raises ApiError unless
     `volume` still means that of `row`, with nothing under way: a tenant says how long he waits for his turn."""
 
     row: VolumeRow
     volume: VolumeSpec
     snapshots: tuple[str, ...]
-    index: Callable[[bool], bytes]
+    index: Callable[[bool], Mapping[str, Any]]
     check: Callable[[], None]
-    beside: Mapping[str, Callable[[str], bytes]] = field(default_factory=dict)
+    beside: Mapping[str, Callable[[str], Mapping[str, Any]]] = field(default_factory=dict)
+    prepare: Callable[[], Awaitable[None]] | None = None
 
 
 class BackupStore:
@@ -193,9 +196,14 @@ class BackupStore:
         optimized = post.optimized_storage and form not in (TAR, RAW)
         if volume.kind == "virtual-machine" and not optimized:
             _check_apart(contents.snapshots)
-        index = await self.on_index(contents.index, optimized)
+        if contents.prepare is not None:
+            await contents.prepare()
         contents.check()
-        items: list[FileItem | TreeItem] = [FileItem(backup_files.INDEX, len(index), backup_files.bytes_of(index))]
+
+        def document(name: str, content: Mapping[str, Any]) -> TreeItem:
+            return TreeItem(as_file(name, self.yaml_of(content), path.with_name(f"{UPLOAD}index")))
+
+        items: list[FileItem | TreeItem] = [document(backup_files.INDEX, contents.index(optimized))]
         async with contextlib.AsyncExitStack() as held:
             if optimized:
                 items += self._streams(contents, ids, form, path.with_name(f"{path.name}.stream"))
@@ -214,10 +222,29 @@ class BackupStore:
                         continue
                     left_out = (*contents.beside, *([DISK_FILE] if volume.is_disk else ()))
                     items.append(TreeItem(later(tar_of(found, prefix=prefix, without=left_out))))
-                    for file_name, give in contents.beside.items():
-                        data = await asyncio.to_thread(give, name)
-                        items.append(FileItem(f"{prefix}/{file_name}", len(data), backup_files.bytes_of(data)))
+                    items += [document(f"{prefix}/{file}", give(name)) for file, give in contents.beside.items()]
             yield items
+
+    async def yaml_of(self, document: Mapping[str, Any]) -> AsyncGenerator[bytes, None]:
+        """Yield a document, of which only a part is in memory at a time. Raises ApiError."""
+        size = 0
+        for write in yaml_parts(document):
+            part = await self.on_index(write)
+            size += len(part)
+            if size > DOCUMENT_BYTES_MAX:
+                raise BadRequestError("The snapshots have too much configuration for a backup", remedy="leave them out")
+            yield part
+
+    @contextlib.asynccontextmanager
+    async def spooled(self, document: Mapping[str, Any]) -> AsyncIterator[BinaryIO]:
+        """Give a document as a file that is gone afterwards. Raises ApiError, OSError."""
+        path = self._base / f"{UPLOAD}{self._host.clock_ns()}-notes"
+        try:
+            await save(self.yaml_of(document), path)
+            with await asyncio.to_thread(path.open, "rb") as file:
+                yield file
+        finally:
+            path.unlink(missing_ok=True)
 
     def _streams(self, contents: Contents, ids: Mapping[str, int], form: str, path: Path) -> Iterator[TreeItem]:
         """Give the streams of the driver's own format, each as a file. One after the other they wait at `path` until they are whole."""

@@ -24,7 +24,7 @@ from incus_actors.model.instances import ZERO_TIME
 from incus_actors.model.volumes import Backup, BackupsPost, VolumesPost
 from incus_actors.services.projects import guard as project_guard
 from incus_actors.services.storage import uploads
-from incus_actors.services.storage.backup_index import BackupIndex, dump_index, load_index, passes
+from incus_actors.services.storage.backup_index import BackupIndex, index_of, load_index, passes
 from incus_actors.services.storage.backup_store import BackupStore, Contents
 from incus_actors.services.storage.volume_rules import check_name
 from incus_actors.services.storage.volume_tools import NOT_FOUND, VolumeAddress, VolumeTools
@@ -92,12 +92,12 @@ class VolumeBackupService:
         row = tools.find_here(address)
         if row.content == "iso":
             raise MemberError(f'{CREATE}Volume of content type "iso" cannot be backed up')
-        found = () if post.volume_only else tuple(one for one in tools.snapshots(row) if not one.phase)
+        found = () if post.volume_only else tuple(one for one in tools.snapshots(row, whole=False) if not one.phase)
         contents = Contents(
             row,
             tools.spec(row),
             tuple(one.name for one in found),
-            lambda optimized: dump_index(row, found, optimized=optimized),
+            lambda optimized: index_of(tools.host.database, row, found, optimized=optimized),
             lambda: self._check_same(address, row),
         )
         await self.store.create(contents, post, caller, taken=f'Backup "{post.name}" already exists', gone=NOT_FOUND)

@@ -34,9 +34,11 @@ from incus_actors.errors import ApiError, BadRequestError, MemberError, NotImple
 from incus_actors.model.caller import Caller
 from incus_actors.model.migration import WHOLE, Header, OfferedSnapshot, Outcome, refusal
 from incus_actors.services.storage import refresh as refreshes
+from incus_actors.services.storage.backup_index import json_parts
 from incus_actors.services.storage.refresh import CountingWire, receive
 from incus_actors.services.storage.streams import SUMS, StreamRequest, VolumeSender
 from incus_actors.state.queries.volumes import VolumeRow
+from incus_actors.tasks import let_others
 
 T = TypeVar("T")
 
@@ -109,7 +111,11 @@ class VolumeMigrator:
 
     async def _agree(self, parcel: Parcel, files: Wire) -> None:
         """Send the index, as Incus does, and hear what becomes of it."""
-        await files.send(json.dumps({"config": parcel.index}, separators=(",", ":")).encode())
+        await files.send(b'{"config":')
+        for part in json_parts(parcel.index):
+            await files.send(part)
+            await let_others()
+        await files.send(b"}")
         await files.end()
         answer = _json(await _whole(files, OUTCOME_BYTES_MAX))
         if answer.get("StatusCode") != 200:
@@ -234,9 +240,9 @@ class Arrival(Struct):
         """Return what makes a directory what the source sends next."""
 
         async def bring(snapshot: str, path: Path) -> None:
-            await receive(path, self.line.files, whole=bool(self.form), sums=self.form == SUMS)
+            await receive(path, self.line.files, whole=bool(self.form), sums=self.form == SUMS, of_tenant=self.limited)
             if self.offer.runs and not snapshot:  # a real Incus sends what has changed meanwhile, in a second run
-                await receive(path, self.line.files, whole=False)
+                await receive(path, self.line.files, whole=False, of_tenant=self.limited)
             if not self.form:
                 await on_pool(after, path)
 

@@ -89,7 +89,7 @@ class VolumeSender:
             await join(wire)
 
     def _snapshots(self, row: VolumeRow) -> list[str]:
-        found = [snapshot.name for snapshot in self._tools.snapshots(row) if not snapshot.phase]
+        found = [snapshot.name for snapshot in self._tools.snapshots(row, whole=False) if not snapshot.phase]
         if row.type == "custom":
             return found
         # An instance's are made by its own plans

@@ -17,7 +17,7 @@ from incus_actors.model.instances import ZERO_TIME
 from incus_actors.model.migration import Header, OfferedSnapshot
 from incus_actors.model.volumes import VolumePost, VolumesPost
 from incus_actors.services.progress import Report, counter
-from incus_actors.services.storage.backup_index import mapping, strings, text, time
+from incus_actors.services.storage.backup_index import mapping, snapshots_of, strings, text, time
 from incus_actors.services.storage.migration import Arrival, Line, Parcel, VolumeMigrator, second
 from incus_actors.services.storage.refresh import VolumeRefreshService
 from incus_actors.services.storage.snapshots import check_snapshot_name
@@ -46,7 +46,7 @@ class VolumeMigrationService:
 
     async def send(self, row: VolumeRow, request: VolumePost, line: Line, caller: Caller | None = None) -> None:
         """Send it, and return when the other server has it. Raises ApiError."""
-        found = [] if request.volume_only else [one for one in self._tools.snapshots(row) if not one.phase]
+        found = [] if request.volume_only else [one for one in self._tools.snapshots(row, whole=False) if not one.phase]
         header = Header(snapshots=tuple(OfferedSnapshot(one.name, second(one.created_at)) for one in found), size=0)
         volume = {"config": dict(row.config), "description": row.description, "content_type": row.content}
         index = {
@@ -58,17 +58,7 @@ class VolumeMigrationService:
                 "created_at": row.created_at,
                 "project": row.project,
             },
-            "VolumeSnapshots": [
-                {
-                    "config": dict(one.config),
-                    "description": one.description,
-                    "content_type": row.content,
-                    "name": one.name,
-                    "created_at": one.created_at,
-                    "expires_at": one.expires_at or ZERO_TIME,
-                }
-                for one in found
-            ],
+            "VolumeSnapshots": snapshots_of(self._tools.host.database, row, found),
         }
         await self._migrator.send(Parcel(row, header, index, {one.name: one.id for one in found}), line, caller)
 
@@ -97,7 +87,7 @@ class VolumeMigrationService:
 
         async def refresh(arrival: Arrival) -> None:
             assert there is not None
-            own = tools.snapshots(there)
+            own = tools.snapshots(there, whole=False)
             newer = post.source.refresh_exclude_older
             index = await arrival.agree(there.driver, there.content, alone=alone, since_latest=newer)
             offered = {(one.name, one.created_s) for one in arrival.offer.snapshots}
@@ -124,7 +114,7 @@ class VolumeMigrationService:
 
         counted = counter(post.name, report)
         if there is not None:
-            known = [(one.name, second(one.created_at)) for one in tools.snapshots(there)]
+            known = [(one.name, second(one.created_at)) for one in tools.snapshots(there, whole=False)]
             await self._migrator.take(line, counted, refresh, limited=limited, known=known)
             return
         tools.created(await self._migrator.take(line, counted, make, limited=limited), caller)

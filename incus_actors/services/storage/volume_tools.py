@@ -148,9 +148,9 @@ class VolumeTools:
         if row.id in self.host.leaving_volumes:
             raise BadRequestError(f'Storage volume "{row.name}" is being moved')
 
-    def snapshots(self, row: VolumeRow) -> list[SnapshotRow]:
-        """Return the snapshots of a volume."""
-        return queries.snapshots(self.host.database(), [row.id]).get(row.id, [])
+    def snapshots(self, row: VolumeRow, *, whole: bool = True) -> list[SnapshotRow]:
+        """Return the snapshots of a volume; not `whole`: without their configuration."""
+        return queries.snapshots(self.host.database(), [row.id], whole=whole).get(row.id, [])
 
     def snapshot(self, row: VolumeRow, name: str) -> SnapshotRow:
         """Return one snapshot of a volume. Raises NotFoundError."""

@@ -351,7 +351,7 @@ async def test_who_was_kept_waiting_reads_neither_another_volume_nor_a_half(mach
 async def test_an_export_that_is_left_unread_goes_on_with_no_other_volume(machine):
     cases = machine.volumes
     row = cases.tools.find(at("w"))
-    contents = Contents(row, cases.tools.spec(row), (), lambda _optimized: b"", lambda: None)
+    contents = Contents(row, cases.tools.spec(row), (), lambda _optimized: {}, lambda: None)
     async with cases.backups.store._items(contents, BackupsPost(), machine.server.directory / "spool") as items:
         await cases.life.rename(at("w"), VolumePost(name="x"))
         await cases.life.create("local", "default", VolumesPost(name="w", config={"size": "1MiB"}))

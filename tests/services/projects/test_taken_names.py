@@ -202,7 +202,7 @@ async def test_a_transfer_that_was_held_goes_on_with_no_other_snapshot_of_the_na
     row = root_volume(machine.database, machine.instances.life.record("default", "c1"))
     stream = volumes.copies._sender.open(StreamRequest(row.id, ("tar",), snapshot="s"))
     parcel = Parcel(row, Header(), None, disks.snapshot_ids(machine.host, row), "s")
-    contents = Contents(row, volumes.tools.spec(row), ("s",), lambda _optimized: b"", lambda: None)
+    contents = Contents(row, volumes.tools.spec(row), ("s",), lambda _optimized: {}, lambda: None)
     async with volumes.backups.store._items(contents, BackupsPost(), tmp_path / "spool") as items:
         await snapshots.rename("default", "c1", "s", "u")
         await snapshots.rename("default", "c1", "t", "s")

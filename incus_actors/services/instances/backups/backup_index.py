@@ -6,19 +6,20 @@ services/instances/backups/backups.py and imports.py in a thread; must never tak
 
 from __future__ import annotations
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
+from functools import partial
 from typing import Any
 
 import msgspec
 
 from incus_actors.domain.instance_config import HIDDEN_PREFIX, check_config
 from incus_actors.domain.instances import INSTANCE_TYPES, check_own_devices
-from incus_actors.drivers.helpers.bounded_yaml import dump
 from incus_actors.errors import BadRequestError
 from incus_actors.model.instances import ZERO_TIME, Instance, InstanceBackup, InstanceSnapshot
 from incus_actors.services.instances.snapshots import check_name
 from incus_actors.services.storage.backup_index import (
     OPTIMIZED_HEADER,
+    OneByOne,
     listed,
     load_yaml,
     mapping,
@@ -26,6 +27,7 @@ from incus_actors.services.storage.backup_index import (
     text,
     time,
 )
+from incus_actors.state.queries.instance_snapshots import InstanceSnapshotRow
 from incus_actors.state.queries.volumes import BackupRow, VolumeRow
 from incus_actors.state.transactions.instance_snapshots import NewInstanceSnapshot
 
@@ -56,12 +58,23 @@ class InstanceIndex(msgspec.Struct, frozen=True):
 
 
 def described(
-    instance: Instance, snapshots: Sequence[InstanceSnapshot], profiles: Sequence[Mapping[str, Any]], row: VolumeRow
+    instance: Instance,
+    snapshots: Sequence[InstanceSnapshotRow],
+    show: Callable[[InstanceSnapshotRow], InstanceSnapshot],
+    profiles: Sequence[Mapping[str, Any]],
+    row: VolumeRow,
 ) -> dict[str, Any]:
-    """Return what both files say of an instance. Of the pool only what a tenant may know."""
+    """Return what both files say of an instance. Of the pool only what a tenant may know. `show` is asked when a snapshot is written."""
+
+    def snapshot(one: InstanceSnapshotRow) -> Any:
+        return msgspec.to_builtins(show(one))
+
+    def volume_of(one: InstanceSnapshotRow) -> Any:
+        return {**volume, "expires_at": one.expires_at or ZERO_TIME, "name": one.name, "created_at": one.created_at}
+
     found: dict[str, Any] = {"container": msgspec.to_builtins(instance)}
     if snapshots:
-        found["snapshots"] = [msgspec.to_builtins(snapshot) for snapshot in snapshots]
+        found["snapshots"] = OneByOne([partial(snapshot, one) for one in snapshots])
     found["pool"] = {
         "config": {},
         "description": "",
@@ -83,28 +96,29 @@ def described(
         "created_at": row.created_at,
     }
     if snapshots:
-        found["volume_snapshots"] = [
-            {**volume, "expires_at": one.expires_at, "name": one.name, "created_at": one.created_at}
-            for one in snapshots
-        ]
+        found["volume_snapshots"] = OneByOne([partial(volume_of, one) for one in snapshots])
     return found
 
 
-def dump_index(name: str, row: VolumeRow, found: Mapping[str, Any], *, optimized: bool) -> bytes:
+def without_snapshots(found: Mapping[str, Any]) -> dict[str, Any]:
+    """Return what `described` gives of the instance alone."""
+    return {key: value for key, value in found.items() if not isinstance(value, OneByOne)}
+
+
+def index_of(
+    name: str, row: VolumeRow, snapshots: Sequence[str], found: Mapping[str, Any], *, optimized: bool
+) -> dict[str, Any]:
     """Return index.yaml; `found` as `described` gives it."""
-    snapshots = [snapshot["name"] for snapshot in found.get("snapshots", ())]
-    return dump(
-        {
-            "name": name,
-            "backend": row.driver,
-            "pool": row.pool,
-            **({"snapshots": snapshots} if snapshots else {}),
-            "optimized": optimized,
-            "optimized_header": False,
-            "type": row.type,
-            "config": found,
-        }
-    )
+    return {
+        "name": name,
+        "backend": row.driver,
+        "pool": row.pool,
+        **({"snapshots": list(snapshots)} if snapshots else {}),
+        "optimized": optimized,
+        "optimized_header": False,
+        "type": row.type,
+        "config": found,
+    }
 
 
 # --- reading ------------------------------------------------------------------------------------------------

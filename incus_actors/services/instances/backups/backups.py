@@ -7,32 +7,38 @@ back is imports.py. An archive is one that a real Incus takes.
 from __future__ import annotations
 
 from collections.abc import AsyncGenerator
+from functools import partial
 from pathlib import Path
 from typing import Any
+
+from msgspec.structs import replace
 
 from incus_actors.actors.host import STORAGE_PATH, Host, source_of
 from incus_actors.actors.instances.snapshot_plans import check_idle
 from incus_actors.actors.runtime.system import ActorSystem
 from incus_actors.actors.storage.messages import ActivateVolume
 from incus_actors.domain.instances import idmap_json
-from incus_actors.drivers.helpers.bounded_yaml import dump
 from incus_actors.drivers.images.metadata import write_plain
 from incus_actors.drivers.rootfs import IDS, RootfsOwners
 from incus_actors.drivers.storage.pool_threads import on_pool
 from incus_actors.drivers.storage.specs import NOTES
 from incus_actors.errors import BadRequestError, ConflictError, NotFoundError
 from incus_actors.model.caller import Caller
-from incus_actors.model.instances import InstanceBackup, InstanceBackupsPost
+from incus_actors.model.instances import InstanceBackup, InstanceBackupsPost, InstanceSnapshot
 from incus_actors.model.volumes import BackupsPost
-from incus_actors.services.instances.backups.backup_index import described, dump_index, shown
+from incus_actors.services.instances.backups.backup_index import described, index_of, shown, without_snapshots
 from incus_actors.services.instances.instances import InstanceService
 from incus_actors.services.instances.snapshots import InstanceSnapshotService
+from incus_actors.services.instances.snapshots import shown as shown_snapshot
 from incus_actors.services.progress import Report
 from incus_actors.services.projects import guard as project_guard
+from incus_actors.services.storage.backup_index import changed_meanwhile
 from incus_actors.services.storage.backup_store import BackupStore, Contents, check_name
+from incus_actors.state.queries import instance_snapshots as snapshot_queries
 from incus_actors.state.queries import instances as queries
 from incus_actors.state.queries import plans
 from incus_actors.state.queries import volumes as volume_queries
+from incus_actors.state.queries.instance_snapshots import InstanceSnapshotRow
 from incus_actors.state.queries.instances import InstanceRecord
 from incus_actors.state.queries.volumes import BackupRow, VolumeRow
 
@@ -148,26 +154,32 @@ class InstanceBackupService:
         check_idle(self._host, record)
         row, volume = self._volume(record), self._host.volume_of(record)
         root = await self._system.ref(STORAGE_PATH).ask(ActivateVolume(volume), deadline_s=60)
-        found = await self._described(record, row, root, alone=wish.volume_only)
-        text = await self._store.on_index(dump, found)
-        if wish.optimized_storage:  # such a stream has the volume as it is
+        owners = await _owners_of(record, root)
+        kept = self._kept(record, alone=wish.volume_only)
+        found, snapshots = self._described(record, row, owners, kept), tuple(one.name for one in kept)
+        # Each snapshot with all the others would be the square of their number
+        alone = without_snapshots(found)
+        return Contents(
+            row,
+            volume,
+            snapshots,
+            lambda optimized: index_of(record.name, row, snapshots, found, optimized=optimized),
+            lambda: self._check_same(record, row),
+            {NOTES: lambda snapshot: alone if snapshot else found},
+            partial(self._write_notes, record, row, root, found) if wish.optimized_storage else None,
+        )
+
+    async def _write_notes(self, record: InstanceRecord, row: VolumeRow, root: Path, found: dict[str, Any]) -> None:
+        """An optimized stream has the volume as it is. Raises ApiError."""
+        async with self._store.spooled(found) as file:
             self._check_same(record, row)
             try:
-                await on_pool(write_plain, root / NOTES, text)
+                await on_pool(write_plain, root / NOTES, file)
             except OSError as error:
                 raise BadRequestError(
                     f"{CREATE}An optimized backup writes {NOTES} into the root disk: {error.strerror}."
                     " Make room there, or export without --optimized-storage"
                 ) from error
-        snapshots = tuple(snapshot["name"] for snapshot in found.get("snapshots", ()))
-        return Contents(
-            row,
-            volume,
-            snapshots,
-            lambda optimized: dump_index(record.name, row, found, optimized=optimized),
-            lambda: self._check_same(record, row),
-            {NOTES: lambda _snapshot: text},
-        )
 
     def _check_same(self, record: InstanceRecord, row: VolumeRow) -> None:
         """Raise ApiError unless the name of an instance still means this root volume, with nothing under way."""
@@ -176,18 +188,37 @@ class InstanceBackupService:
         if self._volume(now).id != row.id:
             raise ConflictError(f'{CREATE}Instance "{record.name}" has moved, or is another one by now')
 
-    async def description(self, record: InstanceRecord, *, alone: bool) -> dict[str, Any]:
-        """Return what an archive says of an instance, and what other servers are told. Raises ApiError."""
+    async def description(self, record: InstanceRecord, *, alone: bool, whole: bool = True) -> dict[str, Any]:
+        """Return what an archive says of an instance, and what other servers are told. Not `whole`: snapshots have no configuration there.
+        Raises ApiError."""
         volume = self._host.volume_of(record)
         root = await self._system.ref(STORAGE_PATH).ask(ActivateVolume(volume), deadline_s=60)
-        return await self._described(record, self._volume(record), root, alone=alone)
+        row, owners = self._volume(record), await _owners_of(record, root)
+        return self._described(record, row, owners, self._kept(record, alone=alone), whole=whole)
 
-    async def _described(self, record: InstanceRecord, row: VolumeRow, root: Path, *, alone: bool) -> dict[str, Any]:
+    def _kept(self, record: InstanceRecord, *, alone: bool) -> list[InstanceSnapshotRow]:
+        return [] if alone else [one for one in self._snapshots.rows(record, whole=False) if not one.phase]
+
+    def _described(
+        self,
+        record: InstanceRecord,
+        row: VolumeRow,
+        owners: str,
+        kept: list[InstanceSnapshotRow],
+        *,
+        whole: bool = True,
+    ) -> dict[str, Any]:
+        def show(one: InstanceSnapshotRow) -> InstanceSnapshot:
+            if not whole:
+                return replace(shown_snapshot(record, one), expanded_config={}, expanded_devices={})
+            now = snapshot_queries.by_id(self._host.database(), one.id)
+            if now is None or now.name != one.name:
+                raise changed_meanwhile(one.name)
+            return shown_snapshot(record, now)
+
         instance = self._life.get(record.project, record.name)
-        if record.type == "container":
-            instance.config = {**(instance.config or {}), "volatile.last_state.idmap": await on_pool(_owners, root)}
-        kept = [] if alone else [one for one in self._snapshots.rows(record) if not one.phase]
-        shown_ones = {one.name: one for one in self._snapshots.all_of(record.project, record.name)}
+        if owners:
+            instance.config = {**(instance.config or {}), "volatile.last_state.idmap": owners}
         profiles = [
             {
                 "config": dict(layer.config),
@@ -199,7 +230,7 @@ class InstanceBackupService:
             }
             for layer in record.layers
         ]
-        return described(instance, [shown_ones[one.name] for one in kept if one.name in shown_ones], profiles, row)
+        return described(instance, kept, show, profiles, row)
 
     # --- changing and removing ------------------------------------------------------------------------------
 
@@ -228,6 +259,10 @@ class InstanceBackupService:
         path, mark, query = source_of(record.project, record.name).partition("?")
         source = f"{path}/backups/{backup}{mark}{query}"
         self._host.lifecycle(action, source, project=record.project, caller=caller, context=context or None)
+
+
+async def _owners_of(record: InstanceRecord, root: Path) -> str:
+    return await on_pool(_owners, root) if record.type == "container" else ""
 
 
 def _owners(volume: Path) -> str:

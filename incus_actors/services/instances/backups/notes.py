@@ -6,15 +6,16 @@ Owns when it is written: whenever an instance begins to run, beside that. Must n
 from __future__ import annotations
 
 import logging
-
-import msgspec
+from collections.abc import Mapping
+from typing import Any
 
 from incus_actors.actors.host import Host
-from incus_actors.drivers.images.metadata import write_plain
+from incus_actors.drivers.images.metadata import BYTES_MAX, write_plain
 from incus_actors.drivers.storage.pool_threads import on_pool
 from incus_actors.drivers.storage.specs import NOTES
 from incus_actors.errors import ApiError
 from incus_actors.services.instances.backups.backups import InstanceBackupService
+from incus_actors.services.storage.backup_index import json_parts
 from incus_actors.state.queries.instances import InstanceRecord
 from incus_actors.tasks import spawn
 
@@ -40,7 +41,19 @@ class InstanceNotes:
             _log.info("nothing is written down beside instance %s: %s", record.name, error)
 
     async def write(self, record: InstanceRecord) -> None:
-        """Write down how an instance of this member is configured, with its snapshots. Raises ApiError, OSError."""
-        found = await self._backups.description(record, alone=False)
+        """Write down how an instance of this member is configured, with as much of its snapshots as fits. Raises ApiError, OSError."""
+        text = _readable(await self._backups.description(record, alone=False))
+        text = text or _readable(await self._backups.description(record, alone=False, whole=False))
+        text = text or b"".join(json_parts(await self._backups.description(record, alone=True)))
         path = self._host.volume_path(self._host.volume_of(record)) / NOTES
-        await on_pool(write_plain, path, msgspec.json.encode(found))  # JSON is YAML
+        await on_pool(write_plain, path, text)  # JSON is YAML
+
+
+def _readable(found: Mapping[str, Any]) -> bytes:
+    """Return a description; nothing for one that is longer than whoever recovers reads. Raises ApiError."""
+    text = bytearray()
+    for part in json_parts(found):
+        text += part
+        if len(text) > BYTES_MAX:
+            return b""
+    return bytes(text)

@@ -9,6 +9,7 @@ from __future__ import annotations
 import re
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from datetime import UTC, datetime
+from itertools import count
 from typing import Final, Literal, TypeVar
 
 import msgspec
@@ -125,8 +126,12 @@ class _Product(About):
     versions: dict[str, msgspec.Raw] = {}
 
 
+class _Counted:
+    """A name that only counts: whoever reads it is asked for each, and other threads have their turn then."""
+
+
 class _Products(msgspec.Struct):
-    products: dict[str, msgspec.Raw] = {}
+    products: dict[_Counted, msgspec.Raw] = {}
 
 
 class _Source(msgspec.Struct):
@@ -157,8 +162,15 @@ def _decode(data: bytes | msgspec.Raw, type_: type[T]) -> T | None:
     """Return what a stranger's JSON says, None if it is no such thing, or has too much in it."""
     if bytes(data).count(b":") > _NAMES_MAX[type_]:
         return None
+    numbers = count()
+
+    def counted(_type: type, _name: object) -> _Counted:
+        if next(numbers) == _IMAGES_MAX:
+            raise ValueError("too many products")
+        return _Counted()
+
     try:
-        return msgspec.json.decode(data, type=type_)
+        return msgspec.json.decode(data, type=type_, dec_hook=counted)
     except (msgspec.MsgspecError, RecursionError, UnicodeDecodeError):
         return None
 
@@ -178,8 +190,6 @@ def images(products: bytes) -> list[StreamImage]:
     found = _decode(products, _Products)
     if found is None:
         raise StreamError("the list of products is no JSON of the simplestreams format")
-    if len(found.products) > _IMAGES_MAX:
-        raise StreamError("the list of products has too many images")
     made, names = list[StreamImage](), 0
     for image in (image for raw in found.products.values() for image in _images_of(raw)):
         made.append(image)

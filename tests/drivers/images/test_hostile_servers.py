@@ -148,6 +148,14 @@ def test_what_a_catalogue_says_of_an_image_is_short(long: str) -> None:
     assert len(simplestreams.images(json.dumps({"products": {"p": product}}).encode())) == (not long)
 
 
+def test_products_are_counted_while_they_are_read(monkeypatch: pytest.MonkeyPatch) -> None:
+    """A million of them were made in one go, in which nothing else ran."""
+    monkeypatch.setattr(simplestreams, "_IMAGES_MAX", 2)
+    assert simplestreams.images(b'{"products":{"a":0,"b":0}}') == []
+    with pytest.raises(simplestreams.StreamError):
+        simplestreams.images(b'{"products":{"a":0,"b":0,"c":0}}')
+
+
 async def test_a_project_has_few_questions_and_transfers_at_a_time() -> None:
     server = Server()
     remotes = RemoteImages(server)  # type: ignore[arg-type]

@@ -58,6 +58,7 @@ READS_AT_ONCE: Final = 32
 _WAITS: Final = frozenset({"operations.wait.get"})  #: an answer that isn't made before something has happened
 PATTERN_MAX: Final = 300  #: characters of what is watched
 NAME_MAX: Final = 200
+ENTRIES_MAX: Final = 256  #: they become an address before it is the turn of their caller
 _ENTRY_BYTES: Final = 200  #: of memory, for a name with its value, however short they are
 _JSON = msgspec.json.Encoder()
 
@@ -135,6 +136,8 @@ class Session:
             raise BrokenRulesError(f"call {call.id} is taken")
         if len(call.name) > NAME_MAX:
             raise BrokenRulesError(f"the name of a call has {NAME_MAX} characters at most")
+        if len(call.parameters) + len(call.query) + len(call.headers) > ENTRIES_MAX:
+            raise BrokenRulesError(f"a call has {ENTRIES_MAX} parameters and headers at most")
         if len(call.once) not in (0, ONCE_BYTES):
             raise BrokenRulesError(f"the id of a change has {ONCE_BYTES} bytes")
         if len(self._running) >= CALLS_MAX or (self._share.calls >= TENANT_CALLS_MAX and self.caller.limited):

@@ -228,14 +228,15 @@ async def test_an_answer_that_breaks_off_for_a_known_reason_leaves_no_traceback(
     assert not any(record.exc_info for record in caplog.records)
 
 
-@pytest.mark.parametrize("where", ["name", "query", "error", "empty pieces"])
+@pytest.mark.parametrize("where", ["name", "entries", "query", "error", "empty pieces"])
 async def test_all_that_a_script_sends_counts(house: House, monkeypatch: pytest.MonkeyPatch, where: str) -> None:
     monkeypatch.setattr(sessions, "HELD_MAX", 100_000)
     session = Script(house, Share()).session
     session.take(Call(1, "instances.create", more=True))
     messages: list[Any] = {
         "name": [Call(2, "n" * 200_000)],
-        "query": [Call(2, "instances.get", query={f"{number:x}": "" for number in range(1000)})],
+        "entries": [Call(2, "instances.get", query={f"{number:x}": "" for number in range(300)})],
+        "query": [Call(number, "instances.get", query={"a": "b" * 60_000}) for number in (2, 3)],
         "error": [Data(1, error="e" * 200_000)],
         "empty pieces": [Data(1)] * 1000,
     }[where]

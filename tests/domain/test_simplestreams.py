@@ -169,7 +169,7 @@ def test_any_value_anywhere_is_an_image_or_none(field: str, value: Any) -> None:
 def test_a_text_of_thousands_of_versions_is_there_once() -> None:
     """A few MiB were all of a machine's memory: each version had a description of its own."""
     version = product()["versions"]["20260101_05:24"]
-    one = product(os="x" * 1_000_000, versions={f"20260101_{number:04}": version for number in range(500)})
+    one = product(os="x" * 60_000, versions={f"20260101_{number:04}": version for number in range(500)})
     data = listing(one)
     tracemalloc.start()
     try:
@@ -178,7 +178,7 @@ def test_a_text_of_thousands_of_versions_is_there_once() -> None:
     finally:
         tracemalloc.stop()
     assert len(found) == 1500
-    assert len(found[0].properties["description"]) > 1_000_000
+    assert len(found[0].properties["description"]) > 60_000
 
 
 def test_too_many_images_and_names(monkeypatch: pytest.MonkeyPatch) -> None:

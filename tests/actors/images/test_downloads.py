@@ -14,7 +14,8 @@ from incus_actors.actors.images.downloads import Download, DownloadsActor, Obtai
 from incus_actors.actors.images.images import Reconcile
 from incus_actors.actors.runtime.actor import Later
 from incus_actors.drivers.images.base import ImageFiles, ImageMetadata
-from incus_actors.drivers.images.sources import Offer
+from incus_actors.drivers.images.sources import Offer, RemoteImages
+from incus_actors.drivers.images.web import Web
 from incus_actors.errors import ApiError, BadRequestError, MemberError, OutcomeUnknownError
 from incus_actors.model.images import ImageOrigin
 from incus_actors.model.transaction import NOTHING
@@ -56,7 +57,7 @@ async def test_the_files_that_came_stay_while_their_row_is_made(
     consensus = SimpleNamespace(read_barrier=nothing, status=lambda: SimpleNamespace(leader=0))
     host = SimpleNamespace(pins=ImagePins(), consensus=lambda: consensus, member_id=lambda: 1)
     downloads, fingerprint, held = (
-        DownloadsActor(cast(Any, host), cast(Any, None), cast(Any, None)),
+        DownloadsActor(cast(Any, host), RemoteImages(Web()), cast(Any, None)),
         "a" * 64,
         list[bool](),
     )
@@ -101,7 +102,7 @@ async def test_whatever_a_server_leads_to_ends_nobody_elses_downloads(
     consensus = SimpleNamespace(read_barrier=nothing, status=lambda: SimpleNamespace(leader=0))
     host = SimpleNamespace(pins=ImagePins(), consensus=lambda: consensus, member_id=lambda: 1)
     downloads, fingerprint, told = (
-        DownloadsActor(cast(Any, host), cast(Any, None), cast(Any, None)),
+        DownloadsActor(cast(Any, host), RemoteImages(Web()), cast(Any, None)),
         "a" * 64,
         list[object](),
     )

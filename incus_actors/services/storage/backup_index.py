@@ -25,6 +25,7 @@ S = TypeVar("S", "IndexSnapshot", NewInstanceSnapshot)
 #: In archives of a real Incus, before everything else: we need nothing of it.
 OPTIMIZED_HEADER: Final = b"backup/optimized_header.yaml"
 PARTS_MAX: Final = 200_000  #: of an index: an instance with some thousand snapshots, two seconds
+_OUTER_EVENTS: Final = 16  #: the document itself, and the maps around its parts
 
 
 class IndexSnapshot(Struct, frozen=True):
@@ -61,12 +62,31 @@ def _has_list(value: Any) -> bool:
 
 
 def yaml_parts(document: Mapping[str, Any]) -> Iterator[Callable[[], bytes]]:
-    """Give what writes the parts of a document as YAML, for a thread. Raises ApiError."""
+    """Give what writes the parts of a document as YAML, for a thread. Raises ApiError, also when `load_yaml` would refuse so many."""
     before: tuple[str, ...] = ()
+    events = _OUTER_EVENTS
     for path, value in _parts(document, ()):
+        events += _events(value)
+        if events > PARTS_MAX:
+            raise too_long()
         is_open = sum(path[: depth + 1] == before[: depth + 1] for depth in range(len(path)))
         yield partial(_yaml_below, path, value, is_open)
         before = path
+
+
+def too_long() -> BadRequestError:
+    """Return what is raised in the place of a backup that would look sound until the day when it is needed."""
+    return BadRequestError(
+        "The snapshots have so much configuration that this backup could not be imported",
+        remedy="delete some, or leave them out (--instance-only, --volume-only)",
+    )
+
+
+def _events(value: Any) -> int:
+    """Return what a parser of YAML counts for a value: one for a scalar, two for each list and map."""
+    if isinstance(value, dict):
+        return 2 + len(value) + sum(map(_events, value.values()))
+    return 2 + sum(map(_events, value)) if isinstance(value, list | tuple) else 1
 
 
 def _parts(document: Mapping[str, Any], path: tuple[str, ...]) -> Iterator[tuple[tuple[str, ...], Any]]:

@@ -54,13 +54,12 @@ from incus_actors.state.transactions.volumes import NewBackup
 
 with lazy.imports():
     from incus_actors.drivers.storage.spool import as_file, save
-    from incus_actors.services.storage.backup_index import yaml_parts
+    from incus_actors.services.storage.backup_index import too_long, yaml_parts
     from incus_actors.services.storage.snapshots import check_snapshot_name, normal_time
 
 T = TypeVar("T")
 
 UPLOAD = "upload-"  #: begins the names of archives that come in
-DOCUMENT_BYTES_MAX = 256 << 20  #: of an index that is written: it waits on the daemon's disk
 
 
 class Contents(Struct, frozen=True):
@@ -231,8 +230,8 @@ class BackupStore:
         for write in yaml_parts(document):
             part = await self.on_index(write)
             size += len(part)
-            if size > DOCUMENT_BYTES_MAX:
-                raise BadRequestError("The snapshots have too much configuration for a backup", remedy="leave them out")
+            if size > backup_files.INDEX_BYTES_MAX:
+                raise too_long()
             yield part
 
     @contextlib.asynccontextmanager

@@ -12,11 +12,13 @@ from instance_kit import machines
 
 from incus_actors.actors import host as hosts
 from incus_actors.drivers.helpers import bounded_yaml
-from incus_actors.errors import BadRequestError
+from incus_actors.drivers.storage import backup_files
+from incus_actors.errors import ApiError, BadRequestError
 from incus_actors.model.caller import Caller
 from incus_actors.model.instances import InstanceSnapshotsPost
 from incus_actors.model.volumes import BackupsPost
 from incus_actors.services.instances.backups import notes
+from incus_actors.services.storage import backup_index
 from incus_actors.services.storage.backup_index import OneByOne, json_parts, yaml_parts
 
 
@@ -55,6 +57,25 @@ async def test_snapshots_are_written_one_by_one(tmp_path, monkeypatch):
         written = (machine.volume("c1") / "backup.yaml").read_bytes()
         assert len(written) <= notes.BYTES_MAX, "who recovers reads no longer one"
         assert [one["name"] for one in json.loads(written)["snapshots"]] == ["s", "t"]
+
+
+@pytest.mark.skipif(os.geteuid() != 0, reason="unpacks images with owners: run as root")
+async def test_no_backup_is_made_that_could_not_be_imported(tmp_path, monkeypatch):
+    async with machines(tmp_path) as (machine,):
+        await machine.add_image()
+        await machine.create("c1")
+        backups = machine.instances.backups
+        await machine.instances.snapshots.create("default", "c1", InstanceSnapshotsPost(name="s"))
+        await backups.create("default", "c1", BackupsPost(name="b", compression_algorithm="none"))
+        with tarfile.open(backups.file("default", "c1", "b")) as archive:
+            index = archive.extractfile(backup_files.INDEX).read()
+        limits = (backup_files, "INDEX_BYTES_MAX", len(index)), (backup_index, "PARTS_MAX", len([*yaml.parse(index)]))
+        for module, name, needed in limits:
+            with monkeypatch.context() as smaller:
+                smaller.setattr(module, name, needed - 1)
+                with pytest.raises(ApiError, match="could not be imported"):
+                    await backups.create("default", "c1", BackupsPost(name="whole"))
+                await backups.create("default", "c1", BackupsPost(name=name, volume_only=True))
 
 
 async def test_few_wait_for_their_turn(monkeypatch):

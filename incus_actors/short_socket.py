@@ -1,6 +1,6 @@
 """Connections to strangers, of which little is read at once: each byte may be a message, and they are taken apart on the event loop.
 
-Owns how much that is. Used by whoever talks with servers and machines of tenants; listeners let theirs take turns, too (rest/pacing.py).
+Owns how much that is. Used by whoever talks with servers and machines of tenants; listeners let theirs take turns, too (pacing.py).
 """
 
 from __future__ import annotations

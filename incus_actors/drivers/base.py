@@ -440,3 +440,8 @@ def exit_code_of(status: int) -> int:
 
 
 STOP_TIMEOUT_DEFAULT_S = 600.0
+
+
+def guests_words(text: str) -> str:
+    """Return the beginning of what a guest has said, without what a terminal takes for an order: operators read it."""
+    return "".join(char if char.isprintable() else "?" for char in text[:1000])

@@ -26,7 +26,7 @@ from incus_actors.errors import ApiError, BadRequestError, NotFoundError
 from incus_actors.gateway.events.hub import timestamp
 from incus_actors.gateway.image_transfer import write_file
 from incus_actors.gateway.turnstile import Turnstile
-from incus_actors.rest.pacing import Pace, PacedSocket
+from incus_actors.pacing import Pace, PacedSocket
 from incus_actors.rest.routes.images.image_routes import export_split
 from incus_actors.services.instances.guests import GuestService, Known, known
 from incus_actors.tasks import spawn

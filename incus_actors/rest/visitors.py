@@ -24,7 +24,7 @@ from msgspec import Struct, field
 
 from incus_actors.gateway.silence import give_up_after
 from incus_actors.model.caller import Caller
-from incus_actors.rest.pacing import Pace, PacedSocket
+from incus_actors.pacing import Pace, PacedSocket
 
 _log = logging.getLogger(__name__)
 

@@ -8,8 +8,8 @@ from collections import Counter
 
 import pytest
 
-from incus_actors.rest import pacing
-from incus_actors.rest.pacing import Pace, PacedSocket
+from incus_actors import pacing
+from incus_actors.pacing import Pace, PacedSocket
 from incus_actors.rest.visitors import Visitors
 from incus_actors.tasks import spawn
 

@@ -397,7 +397,7 @@ def _instance_cells(row: InstanceRow, *, with_project: bool) -> list[Any]:
         Text(f"{row.cpu_percent:.0f} %" if running else "", busy, justify="right"),
         *(_right(human(size)) for size in (row.memory, row.disk, row.received, row.sent)),
         _right(str(row.processes) if running else ""),
-        row.address,
+        Text(row.address),  # a plain text would be markup
     ]
 
 

@@ -24,7 +24,7 @@ from typing import Any, Final, TypeVar
 from msgspec import Struct
 from msgspec.structs import replace
 
-from incus_actors.drivers.base import NetworkAddress, NetworkInterface
+from incus_actors.drivers.base import NetworkAddress, NetworkInterface, guests_words
 from incus_actors.tasks import spawn
 
 T = TypeVar("T")
@@ -267,7 +267,7 @@ def _parse_link(body: bytes) -> tuple[int, NetworkInterface]:
     if flags & _IFF_POINTOPOINT:
         kind = "point-to-point"
     return link.index, NetworkInterface(
-        link.name,
+        guests_words(link.name),
         (),
         counters,
         link.hwaddr,

@@ -20,11 +20,12 @@ from typing import TYPE_CHECKING, Any, Final
 import aiohttp
 from aiohttp.client_proto import ResponseHandler
 
-from incus_actors.drivers.base import DriverError
+from incus_actors.drivers.base import DriverError, guests_words
 from incus_actors.drivers.qemu.domain import AGENT_PORT
 from incus_actors.errors import BadRequestError
-from incus_actors.short_socket import READ_BYTES, ShortSocket
-from incus_actors.tasks import spawn
+from incus_actors.pacing import Pace, PacedSocket
+from incus_actors.short_socket import READ_BYTES
+from incus_actors.tasks import let_others, spawn
 
 if TYPE_CHECKING:
     from aiohttp.client import ClientTimeout
@@ -37,9 +38,14 @@ IDLE_S: Final = 120.0  #: after that they are closed
 REFILL_S: Final = 0.05  #: after a command its client has the processors first: handshakes cost more than all of it
 CONNECT_S: Final = 15.0  #: a busy machine takes seconds for a handshake; one without an agent refuses at once
 ANSWER_S: Final = 15.0
-ANSWER_BYTES_MAX: Final = 4 << 20
+ANSWER_BYTES_MAX: Final = 2 << 20
 ANSWER_VALUES_MAX: Final = 50_000  #: nobody else is answered while they are read
+QUESTIONS_MAX: Final = 8  #: at a time, of those that have a deadline: each answer is kept until it is whole
+MESSAGE_BYTES_MAX: Final = 256 << 10  #: of a websocket, which is kept likewise; a machine may have hundreds
+NONSENSE: Final = "The agent of the virtual machine answers with nonsense"
 MISSING: Final = "VM agent isn't currently running"
+_HEADERS_MAX: Final = 16
+_DIGITS_MAX: Final = 24  #: more than any counter has; reading a number costs the square of its length
 
 Address = Path | int  #: the socket of vsock_helper.py, or the number of a machine's kernel-made device
 
@@ -48,6 +54,10 @@ class _SmallTls(SSLProtocol):
     """TLS with a buffer of what is read at once. asyncio's has 256 KiB, and is freed only by the collector of cycles."""
 
     max_size = READ_BYTES
+
+    def _set_read_buffer_limits(self, high: int | None = None, low: int | None = None) -> None:
+        """What has come while nobody took it is taken apart in one go, and out of turn."""
+        super()._set_read_buffer_limits(high or READ_BYTES, low)
 
 
 class _Answers(ResponseHandler):
@@ -60,13 +70,35 @@ class _Answers(ResponseHandler):
             super().feed_data(data, size)
 
 
+class _InTurns:
+    """The messages of a websocket, one in each turn of the event loop. Also those that aiohttp keeps to itself: pings, pongs, and all
+    that comes while it closes."""
+
+    def __init__(self, messages: Any) -> None:
+        self._messages = messages
+
+    def __getattr__(self, name: str) -> Any:
+        return getattr(self._messages, name)
+
+    async def read(self) -> Any:
+        await let_others()
+        return await self._messages.read()
+
+
+class _Websocket(aiohttp.ClientWebSocketResponse):
+    def __init__(self, reader: Any, *arguments: Any, **named: Any) -> None:
+        in_turns: Any = _InTurns(reader)
+        super().__init__(in_turns, *arguments, **named)
+
+
 class AgentConnector(aiohttp.BaseConnector):
     """Has aiohttp speak over the machine's virtual socket."""
 
-    def __init__(self, address: Address, context: ssl.SSLContext) -> None:
+    def __init__(self, address: Address, context: ssl.SSLContext, pace: Pace) -> None:
         super().__init__(limit=0, keepalive_timeout=IDLE_S)
         self._address = address
         self._context = context
+        self._pace = pace
         self._spares: deque[ResponseHandler] = deque()
         self._making = 0
 
@@ -74,7 +106,7 @@ class AgentConnector(aiohttp.BaseConnector):
         """Return a new connection. Raises OSError (ssl.SSLError is one), TimeoutError."""
         async with asyncio.timeout(CONNECT_S):
             loop = asyncio.get_running_loop()
-            link = await connected(self._address)
+            link = await connected(self._address, self._pace)
             handler, shaken = _Answers(loop), loop.create_future()
             tls = _SmallTls(loop, handler, self._context, shaken, server_hostname="agent")
             with contextlib.ExitStack() as undo:
@@ -117,10 +149,11 @@ class AgentConnector(aiohttp.BaseConnector):
             self._spares.popleft().close()
 
 
-async def connected(address: Address) -> socket.socket:
-    """Return a socket to the agent's port. Raises OSError."""
+async def connected(address: Address, pace: Pace) -> socket.socket:
+    """Return a socket to the agent's port, which is read in turns with the machine's others. Raises OSError."""
     kind = socket.AF_UNIX if isinstance(address, Path) else socket.AF_VSOCK
-    link = ShortSocket(kind, socket.SOCK_STREAM | socket.SOCK_NONBLOCK)
+    link = PacedSocket(kind, socket.SOCK_STREAM | socket.SOCK_NONBLOCK)
+    link.pace = pace
     try:
         to = str(address) if isinstance(address, Path) else (address, AGENT_PORT)
         await asyncio.get_running_loop().sock_connect(link, to)
@@ -137,12 +170,28 @@ def trust(keys: Path) -> ssl.SSLContext:
     return context
 
 
+def _metadata(data: bytearray) -> Any:
+    """Return what an answer says. Raises DriverError."""
+    if sum(map(data.count, b",[{")) > ANSWER_VALUES_MAX:
+        raise DriverError("The agent of the virtual machine says too much")
+    try:
+        answer = json.loads(data, parse_int=lambda digits: int(digits[:_DIGITS_MAX]))
+        if answer.get("error_code"):
+            raise DriverError(guests_words(str(answer.get("error"))))
+        return answer.get("metadata")
+    except (ValueError, AttributeError, RecursionError) as error:
+        raise DriverError(NONSENSE) from error
+
+
 class Agent:
     """The agent of one running machine. Made at no cost; connects when it is first asked."""
 
     def __init__(self, address: Address, keys: Path) -> None:
         self._address = address
         self._keys = keys
+        self._pace = Pace()
+        self._questions = asyncio.Semaphore(QUESTIONS_MAX)
+        self._reading = asyncio.Lock()
         self._connector: AgentConnector | None = None
         self._session: aiohttp.ClientSession | None = None
         self._idle: asyncio.TimerHandle | None = None
@@ -152,12 +201,17 @@ class Agent:
         """Raises BadRequestError MISSING without keys that OpenSSL takes: they may have come with a saved state."""
         if self._connector is None or self._session is None:
             try:
-                self._connector = AgentConnector(self._address, trust(self._keys))
+                self._connector = AgentConnector(self._address, trust(self._keys), self._pace)
             except OSError as error:
                 raise BadRequestError(MISSING) from error
             timeout = aiohttp.ClientTimeout(total=None, sock_connect=CONNECT_S)
             self._session = aiohttp.ClientSession(
-                connector=self._connector, timeout=timeout, auto_decompress=False, cookie_jar=aiohttp.DummyCookieJar()
+                connector=self._connector,
+                timeout=timeout,
+                auto_decompress=False,
+                cookie_jar=aiohttp.DummyCookieJar(),
+                ws_response_class=_Websocket,
+                max_headers=_HEADERS_MAX,
             )
         if self._idle is not None:
             self._idle.cancel()
@@ -183,6 +237,7 @@ class Agent:
         try:
             async with (
                 asyncio.timeout(within_s),
+                contextlib.nullcontext() if within_s is None else self._questions,
                 session.request(method, f"http://agent{path}", json=body) as response,
             ):
                 data = bytearray()
@@ -192,22 +247,16 @@ class Agent:
                         raise DriverError("The agent of the virtual machine says too much")
         except (aiohttp.ClientError, OSError, TimeoutError) as error:
             raise BadRequestError(MISSING) from error
-        if data.count(b",") > ANSWER_VALUES_MAX:
-            raise DriverError("The agent of the virtual machine says too much")
-        try:
-            answer = json.loads(data)
-            if answer.get("error_code"):
-                raise DriverError(str(answer.get("error"))[:1000].encode(errors="replace").decode())
-            return answer.get("metadata")
-        except (ValueError, AttributeError, RecursionError) as error:
-            raise DriverError("The agent of the virtual machine answers with nonsense") from error
+        async with self._reading:  # one in a turn of the event loop: it can end all its answers at the same moment
+            await let_others()
+            return _metadata(data)
 
     async def websocket(self, path: str) -> aiohttp.ClientWebSocketResponse:
         """Return a connected websocket. Raises BadRequestError MISSING."""
         _, session = self._opened()
         try:
             async with asyncio.timeout(ANSWER_S):
-                return await session.ws_connect(f"http://agent{path}", max_msg_size=ANSWER_BYTES_MAX)
+                return await session.ws_connect(f"http://agent{path}", max_msg_size=MESSAGE_BYTES_MAX)
         except (aiohttp.ClientError, OSError, TimeoutError) as error:
             raise BadRequestError(MISSING) from error
 
@@ -217,7 +266,7 @@ class Agent:
         with contextlib.ExitStack() as undo:
             try:
                 async with asyncio.timeout(ANSWER_S):
-                    link = await connected(self._address)
+                    link = await connected(self._address, self._pace)
                     reader, writer = await asyncio.open_connection(
                         sock=link, ssl=trust(self._keys), server_hostname="agent"
                     )

@@ -9,6 +9,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import json
+import re
 import signal as signals
 import socket
 from typing import Any, Final
@@ -16,14 +17,18 @@ from typing import Any, Final
 import aiohttp
 
 from incus_actors.drivers.base import DriverError, ExecRequest
-from incus_actors.drivers.qemu.agent import Agent
+from incus_actors.drivers.qemu.agent import NONSENSE, Agent
 from incus_actors.errors import ApiError
 from incus_actors.memory import untie
-from incus_actors.tasks import let_others, spawn
+from incus_actors.tasks import spawn
 
 CONTROL: Final = "control"
 _READ_BYTES: Final = 32 << 10
 _NEVER: Final = None
+_WORD: Final = re.compile(
+    r"[A-Za-z0-9-]{1,128}"
+)  #: ids and secrets: addresses are made of them, which aiohttp remembers
+HANG_UP_S: Final = 15.0
 
 Pipe = tuple[asyncio.StreamReader, asyncio.StreamWriter]
 
@@ -50,14 +55,14 @@ class AgentExecSession:
         if request.ready is not None:
             await request.ready()  # connections are made meanwhile
         operation = await agent.ask("POST", "/1.0/exec", _body(request))
-        try:
-            url, secrets = f"/1.0/operations/{operation['id']}", dict(operation["metadata"]["fds"])
-        except (KeyError, TypeError, ValueError) as error:
-            raise DriverError("The agent of the virtual machine answers with nonsense") from error
         wanted = ("0", CONTROL) if request.interactive else ("0", "1", "2", CONTROL)
-        links = await asyncio.gather(
-            *(agent.websocket(f"{url}/websocket?secret={secrets.get(name)}") for name in wanted)
-        )
+        try:
+            url = f"/1.0/operations/{_word(operation['id'])}"
+            secrets = [_word(operation["metadata"]["fds"][name]) for name in wanted]
+        except (KeyError, TypeError) as error:
+            raise DriverError(NONSENSE) from error
+        del operation  # it may be long, and the next step, too
+        links = await asyncio.gather(*(agent.websocket(f"{url}/websocket?secret={secret}") for secret in secrets))
         session = cls(agent, url, dict(zip(wanted, links, strict=True)))
         await session.connect()
         return session
@@ -81,7 +86,6 @@ class AgentExecSession:
                     break
                 writer.write(message.data)
                 await writer.drain()
-                await let_others()  # there may be thousands, of a byte each
         except (ConnectionError, aiohttp.ClientError):
             pass  # nobody listens any more, or the machine is gone: the end either way
         finally:
@@ -136,18 +140,28 @@ class AgentExecSession:
     async def close(self) -> None:
         """Kill the command if it still runs, and free everything. Idempotent."""
         if not self._exit.done():
-            with contextlib.suppress(ConnectionError, aiohttp.ClientError, RuntimeError):
-                await self._sockets[CONTROL].send_str(json.dumps({"command": "signal", "signal": int(signals.SIGKILL)}))
+            kill = json.dumps({"command": "signal", "signal": int(signals.SIGKILL)})
+            with contextlib.suppress(TimeoutError):  # it doesn't read
+                await asyncio.wait_for(_said(self._sockets[CONTROL], kill), HANG_UP_S)
         for task in self._tasks:
             task.cancel()
         for _, writer in self._pipes:
             writer.close()
-        await asyncio.gather(*(link.close() for link in self._sockets.values()), return_exceptions=True)
+        with contextlib.suppress(TimeoutError):  # aiohttp waits for as long as anything comes; cancelled, it hangs up
+            async with asyncio.timeout(HANG_UP_S):
+                await asyncio.gather(*(link.close() for link in self._sockets.values()), return_exceptions=True)
         for link in self._sockets.values():
             untie(link.exception())
         if not self._exit.done():
             self._exit.set_result(128 + signals.SIGKILL)
         self._agent.refill()
+
+
+def _word(said: Any) -> str:
+    """Return an id or a secret. Raises DriverError."""
+    if not isinstance(said, str) or not _WORD.fullmatch(said):
+        raise DriverError(NONSENSE)
+    return said
 
 
 def _body(request: ExecRequest) -> dict[str, Any]:

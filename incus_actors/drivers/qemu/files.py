@@ -16,7 +16,7 @@ from collections.abc import Callable, Mapping, Sequence
 from pathlib import Path
 from typing import TYPE_CHECKING, Final
 
-from incus_actors.drivers.base import DriverError
+from incus_actors.drivers.base import DriverError, guests_words
 from incus_actors.drivers.child import Field
 from incus_actors.drivers.file_access import CHUNK_BYTES, Command, FileHelper
 from incus_actors.errors import NotFoundError
@@ -97,7 +97,8 @@ class Sftp:
             return code, b""
         if code == _MISSING:
             raise NotFoundError("Not Found")
-        raise DriverError(body[8 : 8 + int.from_bytes(body[4:8], "big")].decode(errors="replace") or "Failure")
+        said = body[8 : 8 + int.from_bytes(body[4:8], "big")].decode(errors="replace")
+        raise DriverError(guests_words(said) or "Failure")
 
     async def handle(self, kind: int, *parts: bytes) -> bytes:
         """Open something; return its handle as requests hold it."""
@@ -134,6 +135,11 @@ def _names(body: bytes) -> list[bytes]:
         at += 4 + 8 * (flags & 1) + 8 * (flags >> 1 & 1) + 4 * (flags >> 2 & 1) + 8 * (flags >> 3 & 1)
         found.append(texts[0])
     return found
+
+
+def _is_entry(name: bytes) -> bool:
+    """Whether a directory can have this in it: who fetches a tree makes paths of the names, on his own machine."""
+    return name not in (b"", b".", b"..") and b"/" not in name and b"\0" not in name
 
 
 class AgentFiles(FileHelper):
@@ -258,7 +264,7 @@ class AgentFiles(FileHelper):
         elif kind == "directory":
             handle = await sftp.handle(_OPENDIR, path)
             while (answer := await sftp.ask(_READDIR, handle))[0] == _NAME:
-                writer.write(b"".join(name + b"\0" for name in _names(answer[1]) if name not in (b".", b"..")))
+                writer.write(b"".join(name + b"\0" for name in _names(answer[1]) if _is_entry(name)))
                 await writer.drain()
         else:
             handle, at = await sftp.handle(_OPEN, path, struct.pack(">II", _READ, 0)), 0

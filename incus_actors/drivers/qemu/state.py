@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import contextlib
 import math
+import socket
 from collections.abc import Mapping
 from pathlib import Path
 from typing import Any, Final, Literal
@@ -25,6 +26,7 @@ from incus_actors.model.config_values import is_true
 AGENT_S: Final = 0.5  #: lists don't wait for a machine that is busy, or lies
 METRICS_S: Final = 2.0
 INTERFACES_MAX, ADDRESSES_MAX, TEXT_MAX, ROWS_MAX, PATH_MAX = 64, 64, 64, 64, 256
+WORD_MAX: Final = 16  #: of a netmask or a scope: there are thousands
 _OS_INFO = ("os", "os_version", "kernel_version", "hostname", "fqdn")
 _MODES = ("user", "nice", "system", "idle", "iowait", "irq", "softirq", "steal")
 #: What an agent's metrics call the counters of an interface, in the order of _COUNTERS_ALL
@@ -183,9 +185,17 @@ def _merged(own: Mapping[str, NetworkInterface], told: Mapping[object, object]) 
 def _addresses(told: list[object]) -> list[NetworkAddress]:
     found = []
     for one in told[:ADDRESSES_MAX]:
-        if isinstance(one, dict) and _text(one.get("address")):
-            family: Literal["inet", "inet6"] = "inet6" if one.get("family") == "inet6" else "inet"
-            found.append(
-                NetworkAddress(family, _text(one["address"]), _text(one.get("netmask")), _text(one.get("scope")))
-            )
+        if isinstance(one, dict) and _is_address(address := _text(one.get("address"))):
+            family: Literal["inet", "inet6"] = "inet6" if ":" in address else "inet"
+            netmask, scope = _text(one.get("netmask"), WORD_MAX), _text(one.get("scope"), WORD_MAX)
+            found.append(NetworkAddress(family, address, netmask, scope))
     return found
+
+
+def _is_address(text: str) -> bool:
+    """Scripts and inventories put it into commands as it is."""
+    try:
+        socket.inet_pton(socket.AF_INET6 if ":" in text else socket.AF_INET, text)
+    except OSError:
+        return False
+    return True

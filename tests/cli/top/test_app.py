@@ -113,3 +113,13 @@ async def test_what_a_tenant_calls_a_device_is_only_a_name() -> None:
         while not (shown := [one for one in app._notifications if one.severity == "error"]):
             await pilot.pause()
         assert [(one.message, one.markup) for one in shown] == [(words, False)]
+
+
+async def test_what_an_instance_says_is_no_markup() -> None:
+    cluster = Cluster()
+    network = {"eth0": {"addresses": [{"scope": "global", "address": "[/x]"}]}}
+    cluster.facts.instances[0]["state"]["network"] = network
+    async with Top(cluster).run_test(size=(130, 40)) as pilot:
+        table = await ready(pilot)
+        await pilot.pause()
+        assert "[/x]" in [str(table.get_row_at(at)[-1]) for at in range(3)]

@@ -33,7 +33,7 @@ def test_our_own_interfaces(monkeypatch: pytest.MonkeyPatch) -> None:
 def test_another_namespace_and_the_way_back() -> None:
     before = os.readlink("/proc/self/ns/net")
     sleeper = subprocess.Popen(
-        ["unshare", "--net", "sh", "-c", "ip link set lo up; echo up; sleep 60"], stdout=subprocess.PIPE
+        ["unshare", "--net", "sh", "-c", "ip link set lo name 'l\x1bo' up; echo up; sleep 60"], stdout=subprocess.PIPE
     )
     try:
         assert sleeper.stdout is not None
@@ -45,8 +45,8 @@ def test_another_namespace_and_the_way_back() -> None:
     finally:
         sleeper.kill()
         sleeper.wait()
-    assert list(found) == ["lo"]
-    assert found["lo"].addresses[0].address == "127.0.0.1"
+    assert list(found) == ["l?o"]  # root inside names them, and operators' terminals show that
+    assert found["l?o"].addresses[0].address == "127.0.0.1"
     assert os.readlink("/proc/self/ns/net") == before
     assert os.readlink("/proc/thread-self/ns/net") == before
 

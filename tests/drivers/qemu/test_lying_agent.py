@@ -4,32 +4,36 @@ own keys."""
 from __future__ import annotations
 
 import asyncio
+import base64
 import contextlib
+import hashlib
 import socket
 import ssl
 import stat
 import struct
 from collections.abc import AsyncIterator, Awaitable, Callable
 from pathlib import Path
-from types import SimpleNamespace
 from typing import Any
 
 import aiohttp
 import pytest
+from aiohttp.http import WS_KEY
 
 from incus_actors.drivers import file_access
 from incus_actors.drivers.base import DriverError, ExecRequest
 from incus_actors.drivers.qemu import agent as agents
+from incus_actors.drivers.qemu import agent_exec
 from incus_actors.drivers.qemu.agent import MISSING, Agent
 from incus_actors.drivers.qemu.agent_exec import AgentExecSession
 from incus_actors.drivers.qemu.drive import make_keys
 from incus_actors.drivers.qemu.files import MachineFiles, Sftp
 from incus_actors.errors import BadRequestError
-from incus_actors.short_socket import READ_BYTES
+from incus_actors.pacing import READ_BYTES, Pace, PacedSocket
 from incus_actors.tasks import let_others, spawn
 
 Says = Callable[[asyncio.StreamReader, asyncio.StreamWriter], Awaitable[None]]
 OK = b"HTTP/1.1 200 OK\r\nContent-Type: application/json\r\n"
+heads: list[bytes] = []  #: of the requests that have come
 
 
 @contextlib.asynccontextmanager
@@ -42,7 +46,7 @@ async def agent_that(says: Says, directory: Path) -> AsyncIterator[Agent]:
 
     async def serve(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
         with contextlib.suppress(ConnectionError, asyncio.IncompleteReadError):
-            await reader.readuntil(b"\r\n\r\n")
+            heads.append(await reader.readuntil(b"\r\n\r\n"))
             await says(reader, writer)
         writer.close()
 
@@ -81,7 +85,7 @@ async def silent(reader: asyncio.StreamReader, _writer: asyncio.StreamWriter) ->
     [
         (endless, "The agent of the virtual machine says too much"),
         (answer(b'{"metadata": [' + b"[]," * 100_000 + b"0]}"), "The agent of the virtual machine says too much"),
-        (answer(b"[" * 100_000), "The agent of the virtual machine answers with nonsense"),
+        (answer(b"[" * 10_000), "The agent of the virtual machine answers with nonsense"),
         (answer(b"[]"), "The agent of the virtual machine answers with nonsense"),
         (answer(b'{"error_code": 400, "error": "no"}'), "no"),
         (
@@ -91,8 +95,33 @@ async def silent(reader: asyncio.StreamReader, _writer: asyncio.StreamWriter) ->
         (silent, MISSING),
         (leads_on, MISSING),
         (answer(rb'{"error_code": 400, "error": "\ud800"}'), "?"),
+        (answer(rb'{"error_code": 400, "error": "\u001b[2J"}'), "?[2J"),
+        (
+            answer(b"[" + b",".join([b"[" * 100 + b"]" * 100] * 600) + b"]"),
+            "The agent of the virtual machine says too much",
+        ),
+        (
+            answer(
+                b'{"metadata": {"id": "%s", "metadata": {"fds": {"0": "a", "1": "a", "2": "a", "control": "a"}}}}'
+                % (b"x" * 200)
+            ),
+            agents.NONSENSE,
+        ),
     ],
-    ids=["endless", "full", "deep", "no object", "refuses", "no secrets", "silent", "leads on", "no text"],
+    ids=[
+        "endless",
+        "full",
+        "deep",
+        "no object",
+        "refuses",
+        "no secrets",
+        "silent",
+        "leads on",
+        "no text",
+        "orders",
+        "nested",
+        "long id",
+    ],
 )
 async def test_commands(says: Says, text: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     if says is silent:
@@ -148,31 +177,79 @@ async def test_who_waits_for_a_file_hears_that_the_machine_has_stopped(tmp_path:
             await asyncio.wait_for(file_access.look(helper), 5)
 
 
-async def test_output_in_messages_of_a_byte_keeps_nobody_waiting() -> None:
-    turns = 0
+def websocket(frames: bytes) -> Says:
+    async def says(_reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+        key = heads[-1].partition(b"Sec-WebSocket-Key: ")[2].split()[0]
+        accept = base64.b64encode(hashlib.sha1(key + WS_KEY, usedforsecurity=False).digest())
+        writer.write(b"HTTP/1.1 101 OK\r\nUpgrade: websocket\r\nConnection: upgrade\r\n")
+        writer.write(b"Sec-WebSocket-Accept: " + accept + b"\r\n\r\n" + frames)
+        await _reader.read()
 
-    async def messages() -> AsyncIterator[SimpleNamespace]:
-        for _ in range(100):
-            yield SimpleNamespace(type=aiohttp.WSMsgType.BINARY, data=b"x")
+    return says
 
-    async def others() -> None:
-        nonlocal turns
-        while True:
+
+@pytest.mark.parametrize("frame", [b"\x82\x01x", b"\x89\0", b"\x8a\0"], ids=["byte", "ping", "pong"])
+@pytest.mark.parametrize("closes", [False, True])
+async def test_short_messages_keep_nobody_waiting(frame: bytes, closes: bool, tmp_path: Path) -> None:
+    """The pings of sixteen commands held the event loop for six seconds."""
+
+    async def to_the_end() -> None:
+        if closes:
+            await link.close()
+        async for _ in link:
+            pass
+
+    async with agent_that(websocket(frame * 300 + b"\x88\0"), tmp_path) as agent:
+        link, turns = await agent.websocket("/"), 0
+        reading = spawn(to_the_end(), name="reading")
+        while not reading.done():
             await let_others()
             turns += 1
+    assert turns >= 300
 
-    reading, writing = socket.socketpair()
-    _, writer = await asyncio.open_connection(sock=writing)
-    waiting = spawn(others(), name="others")
-    nobody: Any = None
-    sockets: Any = {"1": messages()}
-    session = AgentExecSession(nobody, "", sockets)
-    await session._out("1", writer)
-    waiting.cancel()
-    await asyncio.wait([waiting])
-    writer.close()
-    reading.close()
-    assert turns >= 90
+
+async def test_a_long_message_is_not_waited_for(tmp_path: Path) -> None:
+    async with agent_that(websocket(b"\x82\x7f" + struct.pack(">Q", 1 << 20)), tmp_path) as agent:
+        link = await agent.websocket("/")
+        assert (await link.receive(5)).type is aiohttp.WSMsgType.ERROR
+
+
+async def test_a_command_ends_though_the_agent_does_not_hang_up(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(agent_exec, "HANG_UP_S", 0.05)
+    async with agent_that(websocket(b""), tmp_path) as agent:
+        session = AgentExecSession(agent, "", {"control": await agent.websocket("/")})
+        await asyncio.wait_for(session.close(), 5)
+
+
+async def test_few_questions_at_a_time(tmp_path: Path) -> None:
+    async with agent_that(silent, tmp_path) as agent:
+        heads.clear()
+        asking = [spawn(agent.ask("GET", "/"), name="asking") for _ in range(2 * agents.QUESTIONS_MAX)]
+        while len(heads) < agents.QUESTIONS_MAX:
+            await asyncio.sleep(0.01)
+        await asyncio.sleep(0.05)
+        for one in asking:
+            one.cancel()
+        await asyncio.wait(asking)
+    assert len(heads) == agents.QUESTIONS_MAX
+
+
+async def test_long_numbers_are_not_read(tmp_path: Path) -> None:
+    async with agent_that(answer(b'{"metadata": %s}' % (b"9" * 4000)), tmp_path) as agent:
+        assert 1 << 64 < await agent.ask("GET", "/") < 1 << 100
+
+
+async def test_names_that_are_paths(tmp_path: Path) -> None:
+    told = [b"../../.ssh/config", b"a\0..", b"", b"b"]
+    body = b"".join(struct.pack(">I", len(name)) + name + bytes(8) for name in told)
+    assert await listed(sftp(DIRECTORY, HANDLE, (104, struct.pack(">I", 4) + body), END), tmp_path) == ["b"]
+
+
+async def test_errors_of_files_are_short_and_no_orders(tmp_path: Path) -> None:
+    with pytest.raises(DriverError, match=r"^\?{1000}$"):
+        await listed(sftp((101, struct.pack(">II", 4, 5000) + b"\x1b" * 5000)), tmp_path)
 
 
 async def test_little_of_an_agent_is_read_at_once(tmp_path: Path) -> None:
@@ -180,12 +257,13 @@ async def test_little_of_an_agent_is_read_at_once(tmp_path: Path) -> None:
     with socket.socket(socket.AF_UNIX) as server:
         server.bind(str(tmp_path / "s"))
         server.listen()
-        with await agents.connected(tmp_path / "s") as link:
+        with await agents.connected(tmp_path / "s", pace := Pace()) as link:
+            assert isinstance(link, PacedSocket)
+            assert link.pace is pace
             taken, _ = server.accept()
             with taken:
                 taken.sendall(bytes(3 * READ_BYTES))
                 assert len(link.recv(1 << 20)) == READ_BYTES
-                assert link.recv_into(bytearray(1 << 20)) == READ_BYTES
 
 
 async def test_more_names_than_there_are(tmp_path: Path) -> None:

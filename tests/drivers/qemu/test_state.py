@@ -87,3 +87,11 @@ async def test_lies_reach_no_scraper(tmp_path: Path, lie: object):
         assert len(lines) < 20 * ROWS_MAX
         for line in lines:
             assert line.startswith(b"#") or (b'name="v1"' in line and 0 <= float(line.split()[-1]) <= 1 << 62)
+
+
+async def test_addresses_are_addresses(tmp_path: Path):
+    told = [{"address": one} for one in ("[/x]", "$(reboot)", "fe80::1%;id", "10.0.0.2", "fd42::2", 7)]
+    state = await state_of(machine(tmp_path, {"network": {"eth0": {"addresses": told}}}), RunStatus.RUNNING)
+    assert state.network is not None
+    found = [(one.family, one.address) for one in state.network["eth0"].addresses]
+    assert found == [("inet", "10.0.0.2"), ("inet6", "fd42::2")]

@@ -2,7 +2,7 @@
 
 A quarter of a MiB in chunks, records or frames of a byte takes the event loop a tenth of a second, and everybody whose turn it is in one look
 at the sockets is read: some dozens of connections would keep a member from everything else for seconds. Owns whose turn it is; used by the
-listeners and the instances' sockets. Must never let administrators, members or those who only just arrive wait for anybody.
+listeners, the instances' sockets and their agents. Must never let administrators, members or those who only just arrive wait for anybody.
 """
 
 from __future__ import annotations

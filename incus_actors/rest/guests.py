@@ -29,7 +29,7 @@ from incus_actors.gateway.turnstile import Turnstile
 from incus_actors.pacing import Pace, PacedSocket
 from incus_actors.rest.routes.images.image_routes import export_split
 from incus_actors.services.instances.guests import GuestService, Known, known
-from incus_actors.tasks import spawn
+from incus_actors.tasks import let_others, spawn
 
 with lazy.imports():
     from incus_actors.gateway.websockets import keepalive
@@ -43,6 +43,7 @@ if TYPE_CHECKING:
 _log = logging.getLogger(__name__)
 
 CONNECTIONS_MAX: Final = 32  #: of one instance
+HEADERS_MAX: Final = 24  #: of 8 KiB each, which are kept until the last one has come
 BODY_BYTES_MAX: Final = 4096
 BODY_S: Final = 10.0
 CLOSE_S: Final = 0.2  #: for answers that are on their way when an instance stops
@@ -108,7 +109,11 @@ class GuestApi:
         await self.closed(record.id)
         guest = self._guests[record.id] = _Guest(known(record))
         guest.http = web.Server(
-            partial(self._handle, guest), keepalive_timeout=15, access_log=None, auto_decompress=False
+            partial(self._handle, guest),
+            keepalive_timeout=15,
+            access_log=None,
+            auto_decompress=False,
+            max_headers=HEADERS_MAX,
         )
         try:
             guest.door = await self._sockets.open(
@@ -240,13 +245,16 @@ async def _events(request: web.BaseRequest, guest: _Guest) -> web.StreamResponse
     kinds = frozenset(filter(None, request.rel_url.query.get("type", "").split(","))) or _KINDS
     if not kinds <= _KINDS:
         raise BadRequestError(f"{sorted(kinds - _KINDS)[0]} isn't a supported event type")
-    ws = web.WebSocketResponse(autoping=True, compress=False, max_msg_size=BODY_BYTES_MAX)
+    ws = web.WebSocketResponse(autoping=False, compress=False, max_msg_size=BODY_BYTES_MAX)
     if not ws.can_prepare(request).ok:
         raise BadRequestError("websocket: the client is not using the websocket protocol")
     await ws.prepare(request)
     listener = _Listener(kinds, request.transport)
     guest.listeners.add(listener)
-    ways = {spawn(_until_gone(ws), name="guest listens"), spawn(_send(ws, listener), name="guest events")}
+    ways = {
+        spawn(_until_gone(ws), name="guest listens"),
+        spawn(_send(ws, listener), name="guest events"),
+    }
     try:
         async with keepalive(ws):
             await asyncio.wait(ways, return_when=asyncio.FIRST_COMPLETED)
@@ -264,8 +272,14 @@ async def _send(ws: web.WebSocketResponse, listener: _Listener) -> None:
 
 
 async def _until_gone(ws: web.WebSocketResponse) -> None:
-    while (await ws.receive()).type in (WSMsgType.TEXT, WSMsgType.BINARY):
-        pass  # a guest has nothing to say here
+    """A guest has nothing to say here. Its pings are answered one in a turn of the loop: aiohttp would do all that have come."""
+    with contextlib.suppress(ConnectionError):  # it has sent a ping and left
+        async for message in ws:
+            if message.type is WSMsgType.ERROR:
+                return
+            if message.type is WSMsgType.PING:
+                await ws.pong(message.data)
+            await let_others()
 
 
 # --- images ---------------------------------------------------------------------------------------------------------

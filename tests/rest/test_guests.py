@@ -288,3 +288,20 @@ async def test_an_instance_that_stops_while_its_socket_is_made_leaves_none(machi
         await guests.closed(record.id)
     await opening
     assert (guests._guests, guests._sockets._doors) == ({}, {})
+
+
+async def test_pings_are_answered_one_in_a_turn_and_headers_are_few(inside):
+    async def answered():
+        for _ in range(200):
+            while (await events.receive()).type is not aiohttp.WSMsgType.PONG:
+                pass
+
+    async with inside.ws_connect("/1.0/events", autoping=False) as events:
+        for _ in range(200):
+            await events.ping(b"x")
+        waiting, turns = spawn(answered(), name="pongs"), 0
+        while not waiting.done():
+            await asyncio.sleep(0)
+            turns += 1
+    assert turns >= 200
+    assert (await get(inside, "/", headers={f"a{n}": "b" for n in range(50)}))[0] == 400

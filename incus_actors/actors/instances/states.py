@@ -9,7 +9,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import logging
-from collections.abc import Sequence
+from collections.abc import Iterator, Sequence
 from typing import Any
 
 import msgspec
@@ -39,7 +39,7 @@ with lazy.imports():
 
 _log = logging.getLogger(__name__)
 
-TOGETHER = 16  #: states that are read side by side
+TOGETHER = 16  #: states that are read side by side: of containers, and of each project's machines
 READ_TOGETHER = 50  #: instances that are read from the database in one go
 
 
@@ -87,17 +87,20 @@ class InstanceStatesActor(Actor):
 
 async def read_states(host: Host, records: Sequence[InstanceRecord], *, within_s: float) -> dict[int, InstanceState]:
     """Return the states of these instances of this member, by id; of those that can't be read in time only the status."""
-    waiting, found = iter(records), dict[int, InstanceState]()
+    found, lines = dict[int, InstanceState](), dict[str, list[InstanceRecord]]()
+    for record in records:  # agents may be silent: nobody waits behind the machines of another project
+        lines.setdefault("" if record.type == "container" else record.project, []).append(record)
     db = KeptReader(host.database())  # most are in the same pool
 
-    async def read() -> None:
+    async def read(waiting: Iterator[InstanceRecord]) -> None:
         for record in waiting:
             found[record.id] = await read_state(host, record, db)
             await asyncio.sleep(0)  # a hundred of them in a row would keep others from their turn
 
     with contextlib.suppress(TimeoutError):
         async with asyncio.timeout(within_s):
-            await asyncio.gather(*(read() for _ in range(TOGETHER)))
+            readers = [waiting for line in lines.values() for waiting in [iter(line)] * min(TOGETHER, len(line))]
+            await asyncio.gather(*map(read, readers))
     for record in records:
         if record.id not in found:
             found[record.id] = _brief(shown_status(host, record))

@@ -251,6 +251,9 @@ DOORS: dict[str, tuple[str, Callable[[Path, str], str]]] = {
 HELPED = ("mount_at_target", "enter", "host_name")
 #: What stands in a row of the documentation → the test of that door, where such words are not what is given.
 ELSEWHERE = {
+    "`guests_words`": "drivers/qemu/test_lying_agent.py",
+    "`_is_entry`": "drivers/qemu/test_lying_agent.py",
+    "`_with_own_ends`": "drivers/lxc/test_running.py",
     "`open_disk`": "drivers/storage/test_raw_stream.py",
     "`GivenVolumes`": "services/projects/test_replaced_volumes.py",
     "`Names`": "services/projects/test_taken_names.py",

@@ -12,14 +12,26 @@ import os
 import signal
 from collections.abc import Callable
 
+from msgspec.structs import replace
+
 from incus_actors.drivers import processes
 from incus_actors.drivers.base import InstanceSpec, NetworkInterface, OnExit
+from incus_actors.drivers.lxc import nics
 from incus_actors.drivers.networks.netlink import NamespaceNetwork, in_thread_with_others
 from incus_actors.drivers.processes import ProcessIdentity
 from incus_actors.tasks import spawn
 
 _SYSTEMD_HALT = signal.SIGRTMIN + 3
 _INIT_READY_S = 1.0
+
+
+def _with_own_ends(spec: InstanceSpec, found: dict[str, NetworkInterface]) -> dict[str, NetworkInterface]:
+    """Return the interfaces with no `host_name` but those of its nics. It is found by the number of the other end, which root inside can
+    choose in a namespace of his own: he would read the names of all of the host's."""
+    if not any(one.host_name for one in found.values()):
+        return found
+    own = {"", *(nic["host_name"] for nic in nics.noted(spec).values())}
+    return {name: one if one.host_name in own else replace(one, host_name="") for name, one in found.items()}
 
 
 class RunningContainer:
@@ -110,7 +122,7 @@ class RunningContainer:
             try:
                 if before is None and not init.alive():  # its number may be another process' by now
                     raise ProcessLookupError(init.pid)
-                return network, network.interfaces()
+                return network, _with_own_ends(self.spec, network.interfaces())
             except BaseException:
                 network.close()
                 raise

@@ -57,7 +57,7 @@ class _SmallTls(SSLProtocol):
 
     def _set_read_buffer_limits(self, high: int | None = None, low: int | None = None) -> None:
         """What has come while nobody took it is taken apart in one go, and out of turn."""
-        super()._set_read_buffer_limits(high or READ_BYTES, low)
+        super()._set_read_buffer_limits(high or READ_BYTES, low)  # type: ignore[misc]
 
 
 class _Answers(ResponseHandler):

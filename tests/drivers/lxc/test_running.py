@@ -14,12 +14,14 @@ import pytest
 from msgspec.structs import replace
 
 from incus_actors.drivers import cgroups, processes
-from incus_actors.drivers.base import DriverError, InstanceSpec, RunStatus
+from incus_actors.drivers.base import DriverError, InstanceSpec, NetworkInterface, RunStatus
 from incus_actors.drivers.lxc import driver as lxc_driver
 from incus_actors.drivers.lxc import host as lxc_host
-from incus_actors.drivers.lxc import running
+from incus_actors.drivers.lxc import nics, running
 from incus_actors.drivers.lxc.driver import LxcDriver
 from incus_actors.drivers.lxc.running import RunningContainer
+
+ETH0 = NetworkInterface("eth0", (), {})
 
 
 class Slow:
@@ -36,7 +38,7 @@ class Slow:
         assert threading.current_thread() is not threading.main_thread()
         type(self).looks += 1
         assert self.may_answer.wait(60)
-        return {"eth0": None}
+        return {"eth0": ETH0}
 
     def close(self) -> None:
         type(self).closed += 1
@@ -63,8 +65,23 @@ async def test_a_container_that_ends_while_the_kernel_is_asked(
         await asyncio.sleep(0.001)
     container.release()
     Slow.may_answer.set()
-    assert await asyncio.gather(*asking) == [{"eth0": None}] * 3
+    assert await asyncio.gather(*asking) == [{"eth0": ETH0}] * 3
     assert (Slow.looks, Slow.closed) == (1, 1)
+
+
+async def test_no_names_of_the_hosts_interfaces_are_told(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, init: subprocess.Popen[bytes]
+) -> None:
+    """Root made a veth whose other end had the number of another project's bridge."""
+    found = {"eth0": replace(ETH0, host_name="veth1"), "x": replace(ETH0, host_name="theirs")}
+    monkeypatch.setattr(running, "NamespaceNetwork", lambda _: SimpleNamespace(interfaces=found.copy, close=list))
+    identity, spec = processes.identity_of(init.pid), InstanceSpec("c1", "default", tmp_path, tmp_path, tmp_path)
+    assert identity is not None
+    nics.note(spec, {"eth0": {"host_name": "veth1"}})
+    container = RunningContainer(spec, "", identity, identity, lambda _: None)
+    told = await container.interfaces()
+    container.release()
+    assert told == {"eth0": found["eth0"], "x": ETH0}
 
 
 async def test_no_groups_of_an_instance_are_looked_through_on_the_event_loop(

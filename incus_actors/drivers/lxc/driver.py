@@ -184,21 +184,15 @@ class LxcDriver:
                 remedy="use --force",
             ) from None
         await self._host.remove_groups(running.spec, kill=True)
-        if hurry:
-            leaving = spawn(self._leave_later(running.spec), name=f"what {running.spec.name} leaves")
-            self._leaving[running.spec.instance_dir] = leaving
-        else:
-            await self._leave(running.spec)
+        if not hurry:
+            await self._settled(running.spec)
 
     async def _leave(self, spec: InstanceSpec) -> None:
         """It has ended: remove what it and its devices have left on the host."""
-        await lxc_access.end_access(self._files, self._consoles, spec.instance_dir)
-        notify.ended(spec, self._host.lxc_path)
-        await lxc_devices.ended(self._helper, spec)
-
-    async def _leave_later(self, spec: InstanceSpec) -> None:
         try:
-            await self._leave(spec)
+            await lxc_access.end_access(self._files, self._consoles, spec.instance_dir)
+            notify.ended(spec, self._host.lxc_path)
+            await lxc_devices.ended(self._helper, spec)
         except (ApiError, OSError) as error:
             log.warning("%s has ended, and leaves something on the host: %s", spec.name, error)
         finally:
@@ -359,6 +353,8 @@ class LxcDriver:
             raise InstanceBusyError("The instance is running")
         await self._files.end(spec.instance_dir)
         await self._host.remove_groups(spec, kill=True)
+        if (spec.instance_dir / "nics.json").exists():  # a reboot has failed, or tidying up
+            await lxc_devices.ended(self._helper, spec)
         await remove_directories(spec)
         self._host.remove_empty()
 
@@ -402,9 +398,9 @@ class LxcDriver:
         path = running.spec.instance_dir
         if self._running.get(path) is running:
             del self._running[path]
-        if running.stops:
-            return
-        if (path / liblxc.REBOOT_MARKER).exists():
+        if running.stops:  # not left to who stops it: he may give up at this very moment
+            self._leaving[path] = spawn(self._leave(running.spec), name=f"what {running.spec.name} leaves")
+        elif (path / liblxc.REBOOT_MARKER).exists():
             task = spawn(self._reboot(running), name=f"reboot {running.spec.name}")
             self._rebooting[path] = running, task
         else:
@@ -412,7 +408,7 @@ class LxcDriver:
 
     async def _tidy(self, running: RunningContainer) -> None:
         """It ended without our doing: remove what its nics leave on the host, then tell."""
-        await self._leave_later(running.spec)
+        await self._leave(running.spec)
         if running.on_exit is not None:
             running.on_exit(ExitNotice(running.spec.name, running.spec.project, running.init.pid))
 

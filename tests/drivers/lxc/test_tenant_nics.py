@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import json
 import subprocess
+from unittest.mock import AsyncMock
 
 import pytest
 from drivers_kit import Machine
@@ -13,6 +14,7 @@ from netns_kit import ip, namespace, needs_network
 
 from incus_actors.drivers.base import DriverError, ExecRequest
 from incus_actors.drivers.networks.network_helper import NetworkHelper
+from incus_actors.tasks import spawn
 
 pytestmark = [pytest.mark.real, needs_network]
 
@@ -78,4 +80,11 @@ async def test_he_ends_his_container_while_its_nics_change(
         await session.close()
         assert list((await driver.state(spec)).network or {}) == ["lo"]
         assert ip("route") == ""
-        await driver.stop(spec, force=True)
+
+        await driver.update_devices(routed)
+        stopping = spawn(driver.stop(routed, force=True), name="stop")
+        monkeypatch.setattr(driver._host, "remove_groups", AsyncMock(side_effect=asyncio.CancelledError))
+        await asyncio.wait([stopping])  # given up just when it has ended
+        monkeypatch.undo()
+        await driver.state(spec)
+        assert ip("route") == ""

@@ -382,12 +382,22 @@ def running_keys(
     and those that no nic needs any more (None: remove)."""
     networks, rng = host.networks(record.project), random.SystemRandom()
     keys: dict[str, str | None] = dict.fromkeys(unneeded_volatile(record.config, record.expanded_devices))
+    made = noted(host.status_spec(record)) if interfaces and _nics(record) else {}
     for name, nic in _nics(record).items():
         inside = nic.get("name") or record.expanded_config.get(f"volatile.{name}.name", "") or name
         interface = (interfaces or {}).get(inside)
         if interface is None and record.type == "virtual-machine":  # its kernel gives the names
             hwaddr = nic.get("hwaddr") or record.expanded_config.get(f"volatile.{name}.hwaddr", "")
             interface = next((one for one in (interfaces or {}).values() if one.hwaddr == hwaddr), None)
-        seen = None if interface is None else Seen(interface.host_name, interface.hwaddr, interface.mtu)
+        seen = None
+        if interface is not None:
+            seen = Seen(_host_end(host, record, made.get(name), interface), interface.hwaddr, interface.mtu)
         keys |= running_volatile(name, nic, networks, record.config, seen, rng)
     return keys
+
+
+def _host_end(host: Host, record: InstanceRecord, made: Mapping[str, str] | None, inside: NetworkInterface) -> str:
+    """Return the name that a nic keeps on the host. Root inside can make an interface that looks like the other end of any."""
+    if made is not None:
+        return made["host_name"]
+    return "" if host.is_restricted(record.project) else inside.host_name

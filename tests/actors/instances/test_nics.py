@@ -13,7 +13,7 @@ from incus_actors.actors.host import INSTANCES_PATH, Host
 from incus_actors.actors.instances import live, nics
 from incus_actors.actors.instances.instances import ActorFor
 from incus_actors.actors.instances.messages import ProfilesChanged, Start, Stop
-from incus_actors.drivers.base import RunStatus
+from incus_actors.drivers.base import NetworkInterface, RunStatus
 from incus_actors.drivers.networks.dnsmasq import Lease
 from incus_actors.errors import ApiError, BadRequestError
 from incus_actors.model.instances import (
@@ -139,6 +139,16 @@ async def test_a_tenants_machine_does_not_come_live_to_its_namesake(nics_machine
     coming = structs.replace(machine.host.record(machine.database.scalar("SELECT id FROM instances")), id=99)
     with pytest.raises(BadRequestError, match='DNS name "web" already used'):
         await live.take_in(machine.host, machine.server.actors, coming, None, None)
+
+
+async def test_what_root_has_made_inside_names_nothing_on_the_host(nics_machine, monkeypatch):
+    """His nic got the name of a neighbour's, who then didn't start."""
+    machine = nics_machine
+    await machine.create("c1", start=True, devices={"eth0": {"type": "nic", "network": "b1"}})
+    record = machine.host.record(machine.database.scalar("SELECT id FROM instances"))
+    forged = {"eth0": NetworkInterface("eth0", (), {}, "", "neighbour", 1500, "up", "broadcast")}
+    monkeypatch.setattr(nics, "noted", lambda _: {"eth0": {"host_name": "own"}})
+    assert nics.running_keys(machine.host, record, forged)["volatile.eth0.host_name"] == "own"
 
 
 async def test_a_refreshed_copy_does_not_run_beside_the_one_whose_mac_address_it_has(nics_machine):

@@ -37,6 +37,7 @@ log = logging.getLogger(__name__)
 Nic = Mapping[str, str]
 
 _UNFINISHED: Final = "unfinished"  #: in the file: it is being tuned, and may have what it had or what it is to get
+_COMING: Final = "coming"  #: in the file: half made, if that was broken off; as no wanted nic has this, it is taken out
 #: What can change without taking the nic out.
 _TUNED: Final = (
     "limits.ingress",
@@ -252,7 +253,7 @@ async def _plug(helper: NetworkHelper, spec: InstanceSpec, hands: Hands) -> None
         try:
             if name not in there:
                 was = await _as_it_was(helper, nic)
-                await _give(hands, name, nic)
+                await _give(hands, spec, there, name, nic)
                 before = there[name] = {**_made(nic), **was, OWNER: nic[OWNER], _PLUGGED: "1"}
             nic = {**_asked(nic), **{key: before[key] for key in (_PLUGGED, OWNER, *_WAS) if key in before}}
             note(spec, {**there, name: _between(before, nic)})
@@ -273,11 +274,14 @@ def _between(old: Nic, new: Nic) -> Nic:
     return {**old, **new, **routes, _UNFINISHED: "1"}
 
 
-async def _give(hands: Hands, name: str, nic: Nic) -> None:
+async def _give(hands: Hands, spec: InstanceSpec, there: Mapping[str, Nic], name: str, nic: Nic) -> None:
+    if nic["nictype"] in PAIRED:
+        note(spec, {**there, name: {**nic, _COMING: "1"}})
     try:
         await hands.give(name, nic)
     except DriverError:
         await _remove_tables(nic)
+        note(spec, there)
         raise
 
 

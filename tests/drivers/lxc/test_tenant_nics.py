@@ -13,6 +13,7 @@ from msgspec.structs import replace
 from netns_kit import ip, namespace, needs_network
 
 from incus_actors.drivers.base import DriverError, ExecRequest
+from incus_actors.drivers.lxc import nics
 from incus_actors.drivers.networks.network_helper import NetworkHelper
 from incus_actors.tasks import spawn
 
@@ -80,6 +81,23 @@ async def test_he_ends_his_container_while_its_nics_change(
         await session.close()
         assert list((await driver.state(spec)).network or {}) == ["lo"]
         assert ip("route") == ""
+        await driver.stop(spec, force=True)
+
+
+async def test_what_is_broken_off_leaves_nothing(lxc_machine: Machine, monkeypatch: pytest.MonkeyPatch) -> None:
+    driver = lxc_machine.driver
+    with namespace():
+        ip("link", "add", "br0", "up", "type", "bridge")
+        spec = await lxc_machine.create("g1-broken-off")
+        nic = {"type": "nic", "nictype": "bridged", "parent": "br0", "ipv4.routes": "192.0.2.8/32"}
+        routed = replace(spec, devices={"eth0": nic})
+        await driver.start(spec)
+        with monkeypatch.context() as patch:
+            patch.setattr(nics, "load_filters", AsyncMock(side_effect=asyncio.CancelledError))
+            with pytest.raises(asyncio.CancelledError):
+                await driver.update_devices(routed)
+        await driver.update_devices(replace(spec, devices={}))
+        assert [link["ifname"] for link in json.loads(ip("-j", "link"))] == ["lo", "br0"], "a half-made nic goes"
 
         await driver.update_devices(routed)
         stopping = spawn(driver.stop(routed, force=True), name="stop")

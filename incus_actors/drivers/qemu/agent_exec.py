@@ -111,12 +111,16 @@ class AgentExecSession:
                 await asyncio.gather(*(link.close() for link in self._sockets.values()))
             # The machine has stopped under it, or says nonsense
             with contextlib.suppress(ApiError, KeyError, TypeError, ValueError, OverflowError):
-                ended = await self._agent.ask("GET", f"{self._url}/wait", within_s=_NEVER)
-                code = int(ended["metadata"]["return"]) & 0xFF
+                code = await self._exit_code()
             await asyncio.wait(shown)
         finally:
             if not self._exit.done():
                 self._exit.set_result(code)
+
+    async def _exit_code(self) -> int:
+        """Nothing else of the answer is kept: the output may never end, and the collector of cycles would look through all of it."""
+        ended = await self._agent.ask("GET", f"{self._url}/wait", within_s=_NEVER)
+        return int(ended["metadata"]["return"]) & 0xFF
 
     def resize(self, width: int, height: int) -> None:
         """Set the terminal's size."""

@@ -11,6 +11,8 @@ import socket
 import ssl
 import stat
 import struct
+import weakref
+from collections import UserDict
 from collections.abc import AsyncIterator, Awaitable, Callable
 from pathlib import Path
 from typing import Any
@@ -221,6 +223,24 @@ async def test_a_command_ends_though_the_agent_does_not_hang_up(
     async with agent_that(websocket(b""), tmp_path) as agent:
         session = AgentExecSession(agent, "", {"control": await agent.websocket("/")})
         await asyncio.wait_for(session.close(), 5)
+
+
+async def test_of_the_end_of_a_command_only_its_code_is_kept() -> None:
+    gone = asyncio.Event()
+
+    class Ended:
+        async def ask(self, *_: object, **__: object) -> object:
+            told = UserDict(metadata={"return": 3})
+            weakref.finalize(told, gone.set)
+            return told
+
+    agent: Any = Ended()
+    sockets: Any = {"1": None}
+    session, output = AgentExecSession(agent, "", sockets), spawn(asyncio.Event().wait(), name="output")
+    spawn(session._follow([output]), name="end")
+    await asyncio.wait_for(gone.wait(), 5)
+    output.cancel()
+    assert await session.wait() == 3
 
 
 async def test_few_questions_at_a_time(tmp_path: Path) -> None:

@@ -73,17 +73,23 @@ def create_standalone(directory: Path, *, address: str, cluster_id: bytes | None
 
 
 def create_joiner(
-    directory: Path, *, cluster_id: bytes, epoch: int, member_id: MemberId, configuration: Configuration
+    directory: Path,
+    *,
+    cluster_id: bytes,
+    epoch: int,
+    member_id: MemberId,
+    configuration: Configuration,
+    draft: bool = False,
 ) -> None:
     """Create an empty log that knows the cluster: `configuration` has the others as peers, and this member is no
-    voter until the leader says so. Raises NotEmptyError, ValueError, OSError, sqlite3.Error."""
+    voter until the leader says so. `draft`: after a crash the directory is thrown away. Raises NotEmptyError, ValueError, OSError, sqlite3.Error."""
     if member_id in configuration.voters():
         raise ValueError(f"member {member_id} must not join as a voter: it has promised nothing yet")
     if len(cluster_id) != 16:
         raise ValueError("a cluster id has 16 bytes")
     mark = SnapshotMark(0, 0, GENESIS_CHAIN, configuration, 0)
     identity: dict[str, int | bytes] = {"cluster_id": cluster_id, "epoch": epoch, "member_id": member_id}
-    _create(directory, identity, HardState(0, 0), mark, ())
+    _create(directory, identity, HardState(0, 0), mark, (), draft=draft)
 
 
 def _create(
@@ -92,6 +98,8 @@ def _create(
     hard: HardState,
     mark: SnapshotMark,
     entries: tuple[Entry, ...],
+    *,
+    draft: bool = False,
 ) -> None:
     directory.mkdir(mode=0o700, parents=True, exist_ok=True)
     descriptor = lock(directory)
@@ -100,7 +108,7 @@ def _create(
         tail_record = TailRecord(directory / fmt.TAIL_RECORD_NAME)  # first: a log without it counts as damaged
         tail_record.write(0, GENESIS_CHAIN, HardState(), 0, sync=True)
         tail_record.close()
-        connection = fmt.open_connection(directory / fmt.LOG_NAME)
+        connection = fmt.open_connection(directory / fmt.LOG_NAME, draft=draft)
         try:
             connection.execute("BEGIN IMMEDIATE")
             fmt.create_tables(connection)
@@ -139,7 +147,9 @@ def build_replacement(
     """Create a joiner's database beside this one, which may still be in use; return it, for `replace_database`. Raises as `create_joiner`."""
     building = directory.with_name(directory.name + ".tmp")
     shutil.rmtree(building, ignore_errors=True)
-    create_joiner(building, cluster_id=cluster_id, epoch=epoch, member_id=member_id, configuration=configuration)
+    create_joiner(
+        building, cluster_id=cluster_id, epoch=epoch, member_id=member_id, configuration=configuration, draft=True
+    )
     return building
 
 

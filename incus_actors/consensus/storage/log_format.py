@@ -55,10 +55,13 @@ def state_name(generation: int) -> str:
     return f"global-{generation}.db"
 
 
-def open_connection(path: Path) -> sqlite3.Connection:
-    """Open log.db for its one writer. Raises sqlite3.Error."""
+def open_connection(path: Path, *, draft: bool = False) -> sqlite3.Connection:
+    """Open log.db for its one writer. `draft`: a new one that nobody reads after a crash before it is closed, so its empty beginning needs
+    no syncs of its own (they are four). Raises sqlite3.Error."""
     connection = sqlite3.connect(path, isolation_level=None, check_same_thread=False, cached_statements=64, timeout=0.0)
     connection.execute("PRAGMA page_size=4096")
+    if draft:
+        connection.execute("PRAGMA synchronous=OFF")
     wal.set_up(connection)
     connection.execute("PRAGMA synchronous=FULL")
     connection.execute("PRAGMA cache_size=-256")  # KiB: it is written at its end, and the core has the entries

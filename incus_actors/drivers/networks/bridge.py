@@ -154,8 +154,9 @@ class NetworkDriver:
         leases = [(lease.address, lease.hwaddr) for lease in self.leases(spec.name) if lease.hwaddr]
         table = nft.table_name(self.digest, spec.name)
         counted = nft.connections(table, spec.name, spec.config, nft.connections_share())
+        known = nft.owners(table, spec.name, spec.config, leases) + nft.stations(table, spec.name, spec.config)
         try:
-            await nft.load(nft.owners(table, spec.config, leases) + nft.stations(table) + counted)
+            await nft.load(known + counted)
         except DriverError as error:  # an old nft; who has no tenants misses nothing
             log.warning("tenants on network %s can take others' addresses and connections: %s", spec.name, error)
 

@@ -31,8 +31,10 @@ with lazy.imports():
     from incus_actors.drivers.networks.acls import filter_rules
 
 PREFIX: Final = "incus_actors"
-#: The mark of ARP from nics of tenants on a bridge that others share.
-STRANGER: Final = "0x696e6361"
+#: The marks of ARP from nics of tenants on a bridge that others share: this first byte, and three for the bridge. Not every kernel tells
+#: rules on which one a frame has come.
+_STRANGER: Final = 0x69 << 24
+_OF_STRANGER: Final = f"meta mark & 0xff000000 == {hex(_STRANGER)}"
 #: The marks of what else comes from there, until it is counted: this first byte, 18 bits for the project, 6 for one of its lists.
 _TENANT: Final = 0x6A << 24
 _OF_TENANT: Final = f"meta mark & 0xff000000 == {hex(_TENANT)}"
@@ -96,7 +98,7 @@ def not_from(address: Address) -> list[str]:
 
 def _its_own(config: Mapping[str, str]) -> list[str]:
     """Return the chain by which no tenant has the addresses that a bridge has now: his nic's rules know those that it had when he started."""
-    marks = (f"meta mark {STRANGER}", _OF_TENANT)
+    marks = (_OF_STRANGER, _OF_TENANT)
     rules = [f"{mark} {rule}" for one in _addresses(config) for rule in not_from(one) for mark in marks]
     return chain("own", "filter", "prerouting", -298, rules)
 
@@ -105,9 +107,19 @@ def _addresses(config: Mapping[str, str]) -> list[Address]:
     return list(filter(None, (address_of(config.get(f"ipv{version}.address")) for version in (4, 6))))
 
 
-def owners(table: str, config: Mapping[str, str], leases: Iterable[tuple[str, str]]) -> str:
+def stranger_on(network: str) -> str:
+    """Return the mark of what a tenant says in ARP on a bridge."""
+    return hex(_STRANGER | zlib.crc32(network.encode()) & 0xFFFFFF)
+
+
+def _corrected(network: str, known: str) -> str:
+    """Only by what his own bridge knows: he can read what his frame has become."""
+    return f"meta mark {stranger_on(network)} @nh,64,48 set @nh,112,32 map @{known}"
+
+
+def owners(table: str, network: str, config: Mapping[str, str], leases: Iterable[tuple[str, str]]) -> str:
     """Return what makes the table by which a bridge knows whose MAC address has an IPv4 address from DHCP. Who can't be trusted
-    (STRANGER) says that, whatever it says.
+    (`stranger_on`) says that, whatever it says.
 
     It learns from the answers of dnsmasq as they leave: no time is lost, and it needs no daemon. `leases`: what was given out before.
     """
@@ -131,7 +143,7 @@ def owners(table: str, config: Mapping[str, str], leases: Iterable[tuple[str, st
         *([f"  elements = {{ {', '.join(known)} }}"] if known else []),
         " }",
         *chain("learn", "filter", "output", 0, [f"{acknowledged} delete @owners {pair} add @owners {pair}"]),
-        *chain("told", "filter", "prerouting", -290, [f"meta mark {STRANGER} @nh,64,48 set @nh,112,32 map @owners"]),
+        *chain("told", "filter", "prerouting", -290, [_corrected(network, "owners")]),
         "}",
     ]
     return "\n".join(lines) + "\n"
@@ -142,12 +154,14 @@ def stations_table(table: str) -> str:
     return f"{table}/stations"
 
 
-def stations(table: str) -> str:
+def stations(table: str, network: str, config: Mapping[str, str]) -> str:
     """Return what makes the table by which a bridge knows who has an IPv4 address by himself: whoever can be trusted has last said so. Who can't
-    (STRANGER) says that, too. What it knows stays when it is made again."""
+    (`stranger_on`) says that, too. What it knows stays when it is made again."""
     name, said = stations_table(table), "{ @nh,112,32 : @nh,64,48 }"
-    heard = f"ether type arp meta mark != {STRANGER} @nh,112,32 != 0 delete @stations {said} add @stations {said}"
-    told = f"meta mark {STRANGER} @nh,64,48 set @nh,112,32 map @stations"
+    subnet = subnet_of(config.get("ipv4.address"))
+    here = "@nh,112,32 != 0" if subnet is None else f"arp saddr ip {subnet}"  # it hears all bridges
+    trusted = f"ether type arp {_OF_STRANGER.replace('==', '!=')}"
+    heard, told = f"{trusted} {here} delete @stations {said} add @stations {said}", _corrected(network, "stations")
     lines = [
         f"table bridge {name} {{",
         " map stations {",

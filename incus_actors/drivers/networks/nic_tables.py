@@ -81,7 +81,7 @@ def filters_of(nic: Nic) -> list[str]:
             f"icmpv6 type nd-neighbor-advert {NA_STATION} != 0x{hwaddr.replace(':', '')} drop",
         ]
     if hwaddr and nic.get(SHARED):
-        rules += no_neighbour(hwaddr, nic[SHARED])
+        rules += no_neighbour(hwaddr, nic.get("parent", ""), nic[SHARED])
     if four:
         rules += _only(nic, 4)
     if six and hwaddr:

@@ -16,6 +16,8 @@ NA_STATION: Final = "@th,208,48"
 #: For whom a request of DHCP wants an address.
 _DHCP_STATION: Final = "@th,288,48"
 _DHCP_KIND: Final = "@th,72,16"  #: ... and the type and length of that address, which tell clients apart, too
+#: Too little for two requests (236 bytes each, RFC 951) behind the headers: the kernel cuts a packet of several (UDP GSO) after the rules
+_DHCP_BYTES_MAX: Final = 20 + 8 + 2 * 236 - 1
 _DISCOVERY: Final = "nd-router-solicit, nd-neighbor-solicit, nd-neighbor-advert"
 
 #: A chain that drops what the other rules can't read: a rule that doesn't find its field lets the packet pass.
@@ -64,7 +66,7 @@ def own_link_local(hwaddr: str) -> list[str]:
     ]
 
 
-def no_neighbour(hwaddr: str, addresses: str) -> list[str]:
+def no_neighbour(hwaddr: str, network: str, addresses: str) -> list[str]:
     """Nobody has more than one address from DHCP, nor says to have one that is made of another's MAC address. Whose those from DHCP are is
     known where the bridge's own rules are."""
     station = int(hwaddr.replace(":", ""), 16)
@@ -73,12 +75,13 @@ def no_neighbour(hwaddr: str, addresses: str) -> list[str]:
         f"udp dport 67 {_DHCP_STATION} != {hex(station)} drop",  # each made-up client would take one
         f"udp dport 67 {_DHCP_KIND} != 0x0106 drop",
         "udp dport 67 ip frag-off & 0x3fff != 0 drop",  # no rule sees what is in a later fragment
+        f"udp dport 67 meta length > {_DHCP_BYTES_MAX} drop",
         f"icmpv6 type nd-neighbor-advert @th,152,16 0xfffe @th,128,64 != {own} drop",
         # In whatever subnet: the bridge may get another one while this nic lives
         f"icmpv6 type {{ {_DISCOVERY} }} @nh,152,16 0xfffe @nh,128,64 != {own} drop",
         # Who probes for an address makes its owner give it up, if he is probing, too
         f"ip6 saddr :: icmpv6 type nd-neighbor-solicit @th,152,16 0xfffe @th,128,64 != {own} drop",
-        f"ether type arp meta mark set {nft.STRANGER}",
+        f"ether type arp meta mark set {nft.stranger_on(network)}",
     ]
     bridge = map(parse_address, items(addresses) if addresses != "none" else ())
     here = [ip_network((int(one), 64), strict=False) for one in bridge if one.version == 6]

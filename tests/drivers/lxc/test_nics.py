@@ -293,7 +293,9 @@ async def test_neighbours_of_a_tenant_get_no_addresses_from_it(lxc_machine: Mach
     assert f'iifname "{end}" udp sport {{ 67, 547 }} drop' in tables()
     assert f'iifname "{end}" udp dport 67 @th,288,48 != ' in tables()
     assert "ip6 saddr :: icmpv6 type nd-neighbor-solicit @th," in tables(), "it probes for no neighbour's address"
-    await nft.load(nft.stations("t") + "add element bridge t/stations stations { 0x0a000005 : 0x00666a000001 }")
+    await nft.load(
+        nft.stations("t", "br0", {}) + "add element bridge t/stations stations { 0x0a000005 : 0x00666a000001 }"
+    )
     assert [await nft.station_of("t", f"10.0.0.{last}") for last in (5, 6)] == ["00:66:6a:00:00:01", ""]
     await nft.remove("bridge", nft.stations_table("t"))
     assert "meta mark set numgen random" in tables(), "its connections count for its project"

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import contextlib
 import socket
 import struct
 
@@ -64,6 +65,60 @@ async def test_frames_that_hide_what_they_say(keys):
         passed = await run("nft", "list", "set", "bridge", "t", "passed")
     found = {name: f"02:00:00:00:00:{number:02x}" in passed for number, name in enumerate(FRAMES)}
     assert found == {name: passes for name, (_, passes) in FRAMES.items()}
+
+
+@contextlib.contextmanager
+def bridge_with(*ends: str):
+    """Give a raw socket at each of these interfaces, whose other ends are on a bridge."""
+    with namespace(), contextlib.ExitStack() as stack:
+        ip("link", "add", "br0", "up", "type", "bridge")
+        wires = []
+        for end in ends:
+            ip("link", "add", f"{end}-port", "up", "master", "br0", "type", "veth", "peer", "name", end)
+            ip("link", "set", end, "up")
+            wires.append(stack.enter_context(socket.socket(socket.AF_PACKET, socket.SOCK_RAW)))
+            wires[-1].settimeout(5)
+        yield wires
+
+
+TENANT = {"host_name": "his-port", "parent": "br0", "hwaddr": "10:66:6a:00:00:01", "shared": "10.0.0.1"}
+HIS, OTHERS = bytes.fromhex("10666a000001"), bytes.fromhex("10666a000002")
+
+
+async def test_two_requests_of_dhcp_do_not_pass_as_one():
+    """The second one gave a neighbour's lease back."""
+    with bridge_with("his", "other") as (his, other):
+        await nft.load(nic_rules(TENANT))
+        his.bind(("his", 0))
+        other.bind(("other", 0x800))
+        for size in (2 * 236, 400):
+            request = (b"\1\1\6" + bytes(25) + HIS).ljust(size, b"\0")
+            head = struct.pack(">BxH4xBB", 0x45, 28 + size, 64, 17)
+            checksum = -sum(struct.unpack(">5H", head)) % 0xFFFF
+            packet = head + struct.pack(">H4xIHHH2x", checksum, 0xFFFFFFFF, 68, 67, 8 + size) + request
+            his.send(b"\xff" * 6 + HIS + b"\x08\0" + packet)
+        assert len(other.recv(2000)) == 14 + 28 + 400
+
+
+async def test_arp_is_corrected_by_what_its_own_bridge_knows_alone():
+    """He read in his own frames who has which address on networks that are closed to him."""
+
+    def claim(station: bytes, address: str) -> bytes:
+        said = station + socket.inet_aton(address) + bytes(10)
+        return b"\xff" * 6 + station + b"\x08\x06\0\1\x08\0\6\4\0\1" + said
+
+    with bridge_with("his", "other") as (his, other):
+        for network, third in (("br0", 0), ("br1", 1)):
+            config, leases = {"ipv4.address": f"10.0.{third}.1/24"}, [(f"10.0.{third}.5", OTHERS.hex(":"))]
+            await nft.load(nft.owners(network, network, config, leases) + nft.stations(network, network, config))
+        await nft.load(nic_rules(TENANT))
+        his.bind(("his", 0))
+        other.bind(("other", 0x806))
+        for address in ("10.0.0.6", "10.0.1.6"):
+            other.send(claim(OTHERS, address))
+        for address, station in (("10.0.0.5", OTHERS), ("10.0.0.6", OTHERS), ("10.0.1.5", HIS), ("10.0.1.6", HIS)):
+            his.send(claim(HIS, address))
+            assert other.recv(99)[22:32] == station + socket.inet_aton(address)
 
 
 def test_a_lease_of_another_kind_of_hardware_has_no_mac_address(tmp_path):

@@ -12,6 +12,7 @@ import asyncio
 import contextlib
 import logging
 from collections.abc import Sequence
+from functools import partial
 from pathlib import Path
 
 from incus_actors import lazy
@@ -55,7 +56,7 @@ with lazy.imports():
     from incus_actors.drivers.lxc import nics as lxc_nics
     from incus_actors.drivers.lxc import throttles
     from incus_actors.drivers.lxc.config import process_limits, validate
-    from incus_actors.drivers.lxc.running import RunningContainer
+    from incus_actors.drivers.lxc.running import RunningContainer, change_running
     from incus_actors.drivers.lxc.start import Starter
     from incus_actors.drivers.measured import Measured, file_system
 
@@ -212,30 +213,30 @@ class LxcDriver:
 
     async def apply_limits(self, spec: InstanceSpec) -> None:
         """Write changed `limits.*` to the control groups of a running instance; nothing for a stopped one."""
-        running = await self._living(spec)
-        if running is not None:
-            await load_modules(spec.config.get("linux.kernel_modules", ""))
-            files = changed_files(running.spec.config, spec.config, self._host.machine(), spec.disk_name)
-            try:
-                await self._host.write_limits(running, files)
-            except (OSError, DriverError) as error:
-                log.warning("%s: its limits can't be written: %s", spec.name, error)
-                await self._host.take_limits_back(running, spec)
-                raise DriverError("setting cgroup item for the container failed") from error
-            await self._host.projects.limit(spec)
-            old, new = await on_pool(throttles.wanted, running.spec), await on_pool(throttles.wanted, spec)
-            await throttles.apply(self._host.layout, running.group, old, new)
-            running.spec = spec
-            if running.ended.done():  # it reboots, with what it had
-                await self.apply_limits(spec)
+        await change_running(partial(self._living, spec), partial(self._apply_limits, spec))
+
+    async def _apply_limits(self, spec: InstanceSpec, running: RunningContainer) -> None:
+        await load_modules(spec.config.get("linux.kernel_modules", ""))
+        files = changed_files(running.spec.config, spec.config, self._host.machine(), spec.disk_name)
+        try:
+            await self._host.write_limits(running, files)
+        except (OSError, DriverError) as error:
+            log.warning("%s: its limits can't be written: %s", spec.name, error)
+            await self._host.take_limits_back(running, spec)
+            raise DriverError("setting cgroup item for the container failed") from error
+        await self._host.projects.limit(spec)
+        old, new = await on_pool(throttles.wanted, running.spec), await on_pool(throttles.wanted, spec)
+        await throttles.apply(self._host.layout, running.group, old, new)
+        running.spec = spec
 
     async def update_devices(self, spec: InstanceSpec) -> None:
         """Plug devices in and out of a running container. Raises DriverError."""
-        running = await self._living(spec)
-        if running is not None:
-            await self._host.permit(running, spec, self._extension)
-            await lxc_devices.plug(self._helper, spec, running.init.pid)
-            running.spec = spec
+        await change_running(partial(self._living, spec), partial(self._update_devices, spec))
+
+    async def _update_devices(self, spec: InstanceSpec, running: RunningContainer) -> None:
+        await self._host.permit(running, spec, self._extension)
+        await lxc_devices.plug(self._helper, spec, running.init.pid)
+        running.spec = spec
 
     # --- looking ---
 

@@ -10,12 +10,12 @@ import asyncio
 import contextlib
 import os
 import signal
-from collections.abc import Callable
+from collections.abc import Awaitable, Callable
 
 from msgspec.structs import replace
 
 from incus_actors.drivers import processes
-from incus_actors.drivers.base import InstanceSpec, NetworkInterface, OnExit
+from incus_actors.drivers.base import DriverError, InstanceSpec, NetworkInterface, OnExit
 from incus_actors.drivers.lxc import nics
 from incus_actors.drivers.networks.netlink import NamespaceNetwork, in_thread_with_others
 from incus_actors.drivers.processes import ProcessIdentity
@@ -23,6 +23,8 @@ from incus_actors.tasks import spawn
 
 _SYSTEMD_HALT = signal.SIGRTMIN + 3
 _INIT_READY_S = 1.0
+_ENDING_S = 1.0  #: from the end of its init until liblxc has tidied up
+_REBOOTS = 3
 
 
 def _with_own_ends(spec: InstanceSpec, found: dict[str, NetworkInterface]) -> dict[str, NetworkInterface]:
@@ -156,3 +158,22 @@ class RunningContainer:
         if not self.ended.done():
             self.ended.set_result(None)
         self._on_end(self)
+
+
+async def change_running(
+    find: Callable[[], Awaitable[RunningContainer | None]], change: Callable[[RunningContainer], Awaitable[None]]
+) -> None:
+    """Change a container if it runs. Its root may reboot it meanwhile, and it begins with what it had: then the new one is changed. Raises what
+    `change` raises for one that goes on, DriverError for one that reboots all the time."""
+    for _ in range(_REBOOTS):
+        running = await find()
+        if running is None:
+            return
+        try:
+            await change(running)
+        except (DriverError, OSError):
+            if not (await asyncio.wait([running.ended], timeout=_ENDING_S))[0]:
+                raise
+        if not running.ended.done():
+            return
+    raise DriverError("The instance reboots again and again while it is changed", remedy="stop it first")

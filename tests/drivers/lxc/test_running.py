@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import contextlib
 import subprocess
 import threading
 from collections.abc import Iterator
@@ -121,3 +122,23 @@ async def test_a_pause_that_takes_too_long_says_so(tmp_path, monkeypatch):
     monkeypatch.setattr(cgroups, "is_settled", lambda *_: False)
     with pytest.raises(DriverError, match="Failed to freeze the instance: timed out"):
         await LxcDriver(tmp_path)._host.set_frozen(SimpleNamespace(group="c1"), True)
+
+
+@pytest.mark.parametrize(("reboots", "error"), [(0, "no such file"), (2, ""), (3, "reboots again and again")])
+async def test_a_change_that_a_reboot_has_broken_is_made_to_the_new_container(monkeypatch, reboots, error):
+    monkeypatch.setattr(running, "_ENDING_S", 0.01)
+    loop, lives = asyncio.get_running_loop(), []
+
+    async def find():
+        lives.append(SimpleNamespace(ended=loop.create_future()))
+        return lives[-1]
+
+    async def change(life):
+        if len(lives) <= reboots:
+            loop.call_soon(life.ended.set_result, None)
+        if len(lives) <= max(reboots, 1):
+            raise DriverError("no such file")
+
+    with pytest.raises(DriverError, match=error) if error else contextlib.nullcontext():
+        await running.change_running(find, change)
+    assert len(lives) == min(reboots + 1, 3)

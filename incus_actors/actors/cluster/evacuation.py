@@ -144,8 +144,8 @@ class EvacuationActor(Actor):
         # Then it is asked again. A plan that has stopped it would start it at its end
         if record.config.get("volatile.last_state.power") == "RUNNING" or not self._stopped(record):
             check_no_plan(self._host, record.id)
-        if not self._stopped(record):
-            raise MemberError("The instance is still running")
+        if not self._stopped(record):  # a start that was under way has ended since
+            raise BadRequestError("Instance is busy: it is still running")
 
     async def _start(self, record: InstanceRecord) -> None:
         if self._stopped(record):

@@ -12,11 +12,11 @@ from urllib.parse import quote, urlencode
 
 import click
 from rich import box
-from rich.console import Console
 from rich.table import Table
 
 from incus_actors.cli.asking import ask_bool
 from incus_actors.cli.inspect import fetch, print_whole
+from incus_actors.cli.output import printable
 from incus_actors.domain.leases.leases import LOST_FROM, LOST_SINCE, LOST_UNTIL
 
 WORK_S = 600.0
@@ -53,7 +53,7 @@ def _show(as_json: bool) -> None:
         table.add_column(heading)
     for row in _all_of(found):
         table.add_row(_title(row), row["member"], ", ".join(map(_copy, row["copies"])) or "-", _outcome(row))
-    print_whole(Console(highlight=False), table)
+    print_whole(table)
     _footnotes(found)
 
 
@@ -87,7 +87,7 @@ def rehearse(killed: tuple[str, ...]) -> None:
         )
         rows = [{**row, "goes_to": "", "reason": row["reason"] or "no majority"} for row in rows]
     for row in rows:
-        click.echo(f"{_title(row)}: {_outcome(row)}")
+        click.echo(printable(f"{_title(row)}: {_outcome(row)}"))
     if not rows:
         click.echo("Nothing runs there")
     _footnotes(found)
@@ -133,19 +133,24 @@ def lost(context: click.Context) -> None:
         table.add_column(heading)
     for row in rows:
         since = _time(row["since"]) or "-"
-        table.add_row(_title(row), row["instance"], row["member"], since, _time(row["until"]) or "it is deleted")
-    print_whole(Console(highlight=False), table)
+        until, title = _time(row["until"]) or "it is deleted", _title({**row, "project": row["owner"]})
+        table.add_row(title, row["instance"], row["member"], since, until)
+    print_whole(table)
 
 
 _on = click.option("--on", "member", metavar="MEMBER", default="", help="If several have a volume of that name.")
+_of = click.option("--project", default="", help="If instances of several projects have left one of that name.")
 
 
 @lost.command()
 @click.argument("volume")
 @_on
-def files(volume: str, member: str) -> None:
+@_of
+def files(volume: str, member: str, project: str) -> None:
     """List the files of VOLUME that nobody else had, the newest first."""
-    rows: list[dict[str, Any]] = fetch(f"/internal/ha/lost/{_volume(volume, member)['id']}/files", timeout_s=WORK_S)
+    rows: list[dict[str, Any]] = fetch(
+        f"/internal/ha/lost/{_volume(volume, member, project)['id']}/files", timeout_s=WORK_S
+    )
     for row in rows:
         moment = time.strftime("%Y-%m-%d %H:%M:%S", time.gmtime(row["changed_s"]))
         click.echo(f"{moment}  {row['size']:>12}  {_printable(row['path'])}")
@@ -157,9 +162,10 @@ def files(volume: str, member: str) -> None:
 @click.argument("volume")
 @click.argument("name", default="")
 @_on
-def restore(volume: str, name: str, member: str) -> None:
+@_of
+def restore(volume: str, name: str, member: str, project: str) -> None:
     """Make a stopped instance NAME of VOLUME, beside the one that runs; the volume stays."""
-    found = _volume(volume, member)
+    found = _volume(volume, member, project)
     made = fetch(f"/internal/ha/lost/{found['id']}/restore", "POST", {"name": name}, timeout_s=WORK_S)
     click.echo(f"{made['name']} is on {found['member']}, and is stopped")
 
@@ -168,9 +174,10 @@ def restore(volume: str, name: str, member: str) -> None:
 @click.argument("volume")
 @click.argument("name", default="")
 @_on
-def keep(volume: str, name: str, member: str) -> None:
+@_of
+def keep(volume: str, name: str, member: str, project: str) -> None:
     """Keep VOLUME for good, as the custom volume NAME."""
-    found = _volume(volume, member)
+    found = _volume(volume, member, project)
     fetch(_url(found), "PATCH", {"config": {LOST_UNTIL: "", LOST_FROM: "", LOST_SINCE: ""}}, timeout_s=WORK_S)
     if name and name != found["name"]:
         fetch(_url(found), "POST", {"name": name}, timeout_s=WORK_S)
@@ -180,19 +187,23 @@ def keep(volume: str, name: str, member: str) -> None:
 @lost.command()
 @click.argument("volumes", nargs=-1, required=True)
 @_on
-def delete(volumes: tuple[str, ...], member: str) -> None:
+@_of
+def delete(volumes: tuple[str, ...], member: str, project: str) -> None:
     """Delete VOLUMES now."""
     for volume in volumes:
-        fetch(_url(_volume(volume, member)), "DELETE", timeout_s=WORK_S)
+        fetch(_url(_volume(volume, member, project)), "DELETE", timeout_s=WORK_S)
         click.echo(f"{volume} is deleted")
 
 
-def _volume(name: str, member: str) -> dict[str, Any]:
+def _volume(name: str, member: str, project: str) -> dict[str, Any]:
     """Return a lost volume. Raises ClickException unless there is exactly one."""
     rows: list[dict[str, Any]] = fetch("/internal/ha/lost")
     found = [row for row in rows if row["name"] == name and member in ("", row["member"])]
+    found = [row for row in found if project in ("", row["owner"])]
     if not found:
         raise click.ClickException(f'there is no lost volume "{name}"')
+    if len(owners := sorted({row["owner"] for row in found})) > 1:
+        raise click.ClickException(f"projects {', '.join(owners)} have one: say --project")
     if len(found) > 1:
         raise click.ClickException(f"{', '.join(row['member'] for row in found)} have one: say --on")
     return found[0]

@@ -10,12 +10,9 @@ from typing import Any
 
 import click
 from rich import box
-from rich.console import Console
 from rich.table import Table
-from rich.text import Text
 
 from incus_actors.cli.inspect import fetch, print_whole
-from incus_actors.cli.output import printable
 
 
 @click.group()
@@ -41,10 +38,10 @@ def replicas(as_json: bool) -> None:
         )
         table.add_row(
             row["fingerprint"][:12],
-            Text(printable(", ".join(row["names"]) or row["description"])),
+            ", ".join(row["names"]) or row["description"],
             f"{row['size_bytes'] / (1 << 20):.2f}MiB",
             f"{len(row['members'])} of {wanted}",
             ", ".join(row["members"]),
             ", ".join(under_way),
         )
-    print_whole(Console(highlight=False), table)
+    print_whole(table)

@@ -13,9 +13,11 @@ import click
 from rich import box
 from rich.console import Console
 from rich.table import Table
+from rich.text import Text
 from rich.tree import Tree
 
 from incus_actors.cli.api_client import ApiFailureError, UnreachableError, unix_client
+from incus_actors.cli.output import printable
 from incus_actors.settings import incus_directory
 from incus_actors.transport.address import control_address
 
@@ -92,7 +94,7 @@ def status(as_json: bool, target: str | None) -> None:
     )
     for trouble in _troubles(facts, names):
         console.print(trouble, style="red", markup=False, soft_wrap=True)
-    print_whole(console, _members_table(facts, names))
+    print_whole(_members_table(facts, names))
     if leader not in (0, facts["member_id"]):
         console.print(f"How far each member is, the leader knows: --target {names.get(str(leader)) or leader}")
     _print_numbers(console, facts)
@@ -109,10 +111,18 @@ def check() -> None:
     click.echo("a member whose database differs from the majority's there leaves, and is installed again by itself")
 
 
-def print_whole(console: Console, table: Table) -> None:
+class _Literal(Console):
+    """Cells are what tenants have written: neither markup nor orders to the terminal."""
+
+    def render_str(self, text: str, **_: Any) -> Text:
+        return Text(printable(text))
+
+
+def print_whole(table: Table) -> None:
     """Print a table as wide as it is: like Incus' tables, on a narrow terminal it is wrapped by the terminal."""
+    console = _Literal()
     wanted = console.measure(table, options=console.options.update(max_width=1000)).maximum
-    Console(file=console.file, highlight=False, width=max(console.width, wanted)).print(table)
+    _Literal(width=max(console.width, wanted)).print(table)
 
 
 def _members_table(facts: dict[str, Any], names: dict[str, str]) -> Table:

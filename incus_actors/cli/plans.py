@@ -10,12 +10,9 @@ from typing import Any
 
 import click
 from rich import box
-from rich.console import Console
 from rich.table import Table
-from rich.text import Text
 
 from incus_actors.cli.inspect import fetch, print_whole
-from incus_actors.cli.output import printable
 
 
 @click.command()
@@ -42,6 +39,6 @@ def plans(as_json: bool) -> None:
             f"undoing {step}" if row["undoing"] else step,
             row["created_at"][:19].replace("T", " "),
             str(row["tries"] or ""),
-            Text(printable(row["error"])),
+            row["error"],
         )
-    print_whole(Console(highlight=False), table)
+    print_whole(table)

@@ -100,6 +100,7 @@ LOST = {
     "project": "default",
     "member": "m1",
     "instance": "db",
+    "owner": "default",
     "since": "2026-12-18T16:04:07Z",
     "until": "2026-12-25T16:04:09Z",
 }
@@ -123,3 +124,14 @@ def test_lost_volumes_are_listed_looked_into_and_kept_deleted_or_restored(monkey
     assert 'there is no lost volume "web"' in unknown.output
     several = run(monkeypatch, [LOST, {**LOST, "member": "m2"}], "lost", "keep", name)
     assert "m1, m2 have one: say --on" in several.output
+
+
+def test_a_tenant_does_not_spoil_the_list_of_lost_volumes(monkeypatch: pytest.MonkeyPatch) -> None:
+    his = {**LOST, "owner": "blue", "pool": "far", "instance": "[/red]\x1b[2J"}
+    shown = run(monkeypatch, [LOST, his], "lost").output
+    assert f"| {LOST['name']} (blue) | [/red]?[2J |" in shown
+    assert (
+        "blue, default have one: say --project" in run(monkeypatch, [LOST, his], "lost", "delete", LOST["name"]).output
+    )
+    run(monkeypatch, [LOST, his], "lost", "delete", LOST["name"], "--project", "default")
+    assert asked[1:] == [f"DELETE {PLACE}"]

@@ -2,29 +2,31 @@
 
 from __future__ import annotations
 
-import io
 from typing import Any
 
 import pytest
 from click.testing import CliRunner
 from rich import box
-from rich.console import Console
 from rich.table import Table
 
 from incus_actors.cli.inspect import _features, _members_table, _sqlite, print_whole, raft
 
 
-def test_a_wide_table_is_not_squeezed_on_a_narrow_terminal() -> None:
+def test_a_wide_table_is_not_squeezed_on_a_narrow_terminal(
+    capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
+) -> None:
     table = Table("ID", "ADDRESS", "STATE", "LAST CONTACT", box=box.ASCII)
     table.add_row("1 *", "10.111.222.133:12345", "replicate", "1234 ms")
-    out = io.StringIO()
-    print_whole(Console(file=out, width=30), table)
-    head, row = (line for line in out.getvalue().splitlines() if line.startswith("|") and not line.startswith("|-"))
+    monkeypatch.setenv("COLUMNS", "30")
+    print_whole(table)
+    head, row = (
+        line for line in capsys.readouterr().out.splitlines() if line.startswith("|") and not line.startswith("|-")
+    )
     assert [cell.strip() for cell in head.split("|")[1:-1]] == ["ID", "ADDRESS", "STATE", "LAST CONTACT"]
     assert [cell.strip() for cell in row.split("|")[1:-1]] == ["1 *", "10.111.222.133:12345", "replicate", "1234 ms"]
 
 
-def test_a_follower_does_not_invent_where_the_others_are() -> None:
+def test_a_follower_does_not_invent_where_the_others_are(capsys: pytest.CaptureFixture[str]) -> None:
     facts = {
         "member_id": 2,
         "last": 743,
@@ -48,9 +50,8 @@ def test_a_follower_does_not_invent_where_the_others_are() -> None:
             "old": [{"id": i, "role": "voter", "address": f"10.0.0.{i}:1", "domain": "default"} for i in (1, 2, 3)],
         },
     }
-    out = io.StringIO()
-    print_whole(Console(file=out), _members_table(facts, {"1": "m1", "2": "m2"}))
-    rows = [[cell.strip() for cell in line.split("|")[1:-1]] for line in out.getvalue().splitlines()[3:-1]]
+    print_whole(_members_table(facts, {"1": "m1", "2": "m2"}))
+    rows = [[cell.strip() for cell in line.split("|")[1:-1]] for line in capsys.readouterr().out.splitlines()[3:-1]]
     assert rows == [
         ["1", "m1", "voter", "10.0.0.1:1", "default", "", "", "", "", "", "up", "", ""],
         ["2 *", "m2", "voter", "10.0.0.2:1", "default", "743", "", "", "", "", "", "", "unknown"],

@@ -42,7 +42,8 @@ SHOWN: Final = 1000  #: files of one volume; who wants more looks into the volum
 
 
 class LostVolume(Struct, frozen=True):
-    """`instance`: whose it was, as "web-1", or "web-1/data" for a volume that was attached to it; `since`: what it holds beyond the copy was written after that; `until`: when it is removed, "" for never."""
+    """`instance`: whose it was, as "web-1", or "web-1/data" for a volume that was attached to it; `since`: what it holds beyond the copy was written after that; `until`: when it is removed, "" for never.
+    `owner`: the project of that instance, which may have its volumes in another `project`; "?" if it is no more."""
 
     id: int
     name: str
@@ -52,6 +53,7 @@ class LostVolume(Struct, frozen=True):
     instance: str
     since: str
     until: str
+    owner: str
 
 
 class LostVolumes:
@@ -64,9 +66,14 @@ class LostVolumes:
 
     def all_of(self) -> list[LostVolume]:
         """Return those of all members, in order of name."""
-        found = [row for row in queries.with_key(self._host.database(), LOST) if LOST_FROM in row.config]
-        found = [row for row in found if row.phase is not Phase.CREATING]
-        return [_shown(row) for row in sorted(found, key=lambda row: (row.name, row.id))]
+        database = self._host.database()
+        rows = sorted(queries.with_key(database, LOST), key=lambda row: (row.name, row.id))
+        names = {project.id: project.name for project in projects.projects(database)}
+        return [
+            _shown(row, names.get(queries.only_for(database, row) or row.project_id, "?"))
+            for row in rows
+            if LOST_FROM in row.config and row.phase is not Phase.CREATING
+        ]
 
     def member_of(self, volume_id: int) -> int | None:
         """Return who has one. Raises NotFoundError."""
@@ -82,8 +89,11 @@ class LostVolumes:
         """Return what was written there and nobody else had, the newest first: at most SHOWN files. Raises ApiError."""
         row = self._row(volume_id)
         path = await self._system.ref(STORAGE_PATH).ask(ActivateVolume(spec_of(self._host, row)), deadline_s=60)
-        since = row.config.get(LOST_SINCE, "")
-        return await written_since(path, parse_rfc3339_ns(since) / 1e9 if since else 0.0, SHOWN)
+        try:
+            since_s = parse_rfc3339_ns(row.config.get(LOST_SINCE, "")) / 1e9
+        except ValueError:  # nobody knows, or its owner has written something else there
+            since_s = 0.0
+        return await written_since(path, since_s, SHOWN)
 
     async def restore(self, volume_id: int, name: str, caller: Caller | None = None) -> str:
         """Make a stopped instance of it, configured like the one that wrote it, if that is still there; return its name. The volume stays.
@@ -135,7 +145,7 @@ class LostVolumes:
         return post
 
 
-def _shown(row: VolumeRow) -> LostVolume:
+def _shown(row: VolumeRow, owner: str) -> LostVolume:
     config = row.config
     return LostVolume(
         row.id,
@@ -146,4 +156,5 @@ def _shown(row: VolumeRow) -> LostVolume:
         config[LOST_FROM],
         config.get(LOST_SINCE, ""),
         config.get(LOST_UNTIL, ""),
+        owner,
     )

@@ -51,6 +51,10 @@ async def test_nothing_strange_comes_into_the_instance_that_is_made_of_one(machi
     tree.chmod(0o755)
     (one,) = lost.all_of()
     assert (one.instance, one.name) == ("db", "db.lost-20261220-0900")
+    await machine.execute("DELETE FROM storage_volumes_config WHERE key = 'user.actors.lost_since'")
+    nonsense = "INSERT INTO storage_volumes_config (storage_volume_id, key, value) VALUES (1, ?, 'x')"
+    await machine.execute(nonsense, "user.actors.lost_since")
+    assert await lost.files(one.id), "a time that is none means all files"
     assert await lost.restore(one.id, "db") == "db"
     volume = machine.volume("db")
     assert {path.name for path in volume.iterdir()} == {"rootfs", "apply-template"}
@@ -65,6 +69,7 @@ async def test_a_root_disk_is_not_shared_with_those_who_share_volumes(machine: M
     await Losers(host, actors).keep(replace(record, project="mine", project_id=2), host.volume_of(record), None)
     lost = LostVolumes(host, actors, machine.instances.creator)
     (one,) = lost.all_of()
+    assert (one.project, one.owner) == ("default", "mine")
     tools = VolumeTools(host, actors, machine.server.identity)
     disk = {"type": "disk", "pool": "local", "source": one.name, "path": "/mnt"}
     disks.check(host, "mine", "d", disk)

@@ -65,6 +65,8 @@ IMAGES: Final = "images"
 #: old and the new one. A key counts as so many more.
 CONFIG_MAX: Final = 400 << 10
 KEY_BYTES: Final = 400  #: so there are at most some thousand keys
+#: So much of `volatile.*` doesn't count: what the daemon notes, as in an evacuation, must not keep a full instance from starting.
+_VOLATILE_FREE: Final = 32 << 10
 
 
 class Subject(Struct, frozen=True):
@@ -139,7 +141,9 @@ def check_restrictions(name: str, project: Config, subject: Subject) -> None:
 
 def config_bytes(config: Config) -> int:
     """Return how much a configuration counts."""
-    return sum(len(f"{key}{value}".encode(errors="replace")) + KEY_BYTES for key, value in config.items())
+    sizes = {key: len(f"{key}{value}".encode(errors="replace")) + KEY_BYTES for key, value in config.items()}
+    volatile = sum(size for key, size in sizes.items() if key.startswith("volatile."))
+    return sum(sizes.values()) - min(volatile, _VOLATILE_FREE)
 
 
 def check_size(name: str, subject: Subject, size: int) -> None:

@@ -244,6 +244,12 @@ def test_an_instance_that_nobody_could_look_at():
         rules.check_restrictions("p", {"restricted": "true"}, Subject("c1", "container", large, ROOT))
 
 
+def test_what_the_daemon_notes_does_not_make_a_full_configuration_too_large():
+    full = {"user.x": "x" * (rules.CONFIG_MAX - rules.KEY_BYTES - 6)}
+    assert rules.config_bytes({**full, "volatile.evacuate.origin": "m1"}) == rules.CONFIG_MAX
+    assert rules.config_bytes({"volatile.base_image": "x" * 2 * rules.CONFIG_MAX}) > rules.CONFIG_MAX
+
+
 def test_no_configuration_is_too_large_to_be_changed():
     """A change is one entry with the old and the new one: with `security.protection.delete` the operator could not even delete it."""
     half = {"user.x": "ä" * (Limits().body_bytes // 4)}

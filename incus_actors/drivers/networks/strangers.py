@@ -75,6 +75,7 @@ def no_neighbour(hwaddr: str, network: str, addresses: str) -> list[str]:
         f"udp dport 67 {_DHCP_STATION} != {hex(station)} drop",  # each made-up client would take one
         f"udp dport 67 {_DHCP_KIND} != 0x0106 drop",
         "udp dport 67 ip frag-off & 0x3fff != 0 drop",  # no rule sees what is in a later fragment
+        "udp dport 67 @th,192,32 != 0 drop",  # `yiaddr`: dnsmasq repeats it for a DHCPINFORM, as if it had given that address
         f"udp dport 67 meta length > {_DHCP_BYTES_MAX} drop",
         f"icmpv6 type nd-neighbor-advert @th,152,16 0xfffe @th,128,64 != {own} drop",
         # In whatever subnet: the bridge may get another one while this nic lives

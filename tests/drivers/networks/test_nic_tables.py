@@ -85,14 +85,14 @@ TENANT = {"host_name": "his-port", "parent": "br0", "hwaddr": "10:66:6a:00:00:01
 HIS, OTHERS = bytes.fromhex("10666a000001"), bytes.fromhex("10666a000002")
 
 
-async def test_two_requests_of_dhcp_do_not_pass_as_one():
-    """The second one gave a neighbour's lease back."""
+async def test_no_request_of_dhcp_hides_another_one_or_names_the_answer():
+    """The second of two gave a neighbour's lease back; the bridge believed an address that dnsmasq had only repeated."""
     with bridge_with("his", "other") as (his, other):
         await nft.load(nic_rules(TENANT))
         his.bind(("his", 0))
         other.bind(("other", 0x800))
-        for size in (2 * 236, 400):
-            request = (b"\1\1\6" + bytes(25) + HIS).ljust(size, b"\0")
+        for size, given in ((2 * 236, "0.0.0.0"), (300, "10.0.0.5"), (400, "0.0.0.0")):
+            request = (b"\1\1\6" + bytes(13) + socket.inet_aton(given) + bytes(8) + HIS).ljust(size, b"\0")
             head = struct.pack(">BxH4xBB", 0x45, 28 + size, 64, 17)
             checksum = -sum(struct.unpack(">5H", head)) % 0xFFFF
             packet = head + struct.pack(">H4xIHHH2x", checksum, 0xFFFFFFFF, 68, 67, 8 + size) + request

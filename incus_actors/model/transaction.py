@@ -8,7 +8,7 @@ from __future__ import annotations
 
 from typing import Final, TypeAlias
 
-from msgspec import Struct
+from msgspec import Struct, msgpack
 from msgspec.structs import replace
 
 Value: TypeAlias = None | int | float | str | bytes
@@ -65,6 +65,20 @@ def joined(first: Transaction, *others: Transaction) -> Transaction:
         topics=tuple(dict.fromkeys(topic for part in parts for topic in part.topics)),
         frees=any(part.frees for part in parts),
     )
+
+
+def portions(whole: Transaction, size_bytes: int = 256 << 10) -> list[Transaction]:
+    """Return transactions, one at least, that do the same one after the other, each under all guards and small enough for an entry of the log. Only
+    for who takes back what the first have done when a later one fails."""
+    parts, size = [list[Statement]()], 0
+    for statement in whole.statements:
+        own = len(msgpack.encode(statement))
+        if parts[-1] and size + own > size_bytes:
+            parts.append([])
+            size = 0
+        parts[-1].append(statement)
+        size += own
+    return [replace(whole, statements=tuple(part)) for part in parts]
 
 
 class Outcome(Struct, frozen=True):

@@ -30,7 +30,7 @@ from incus_actors.drivers.storage import backup_files
 from incus_actors.drivers.storage.pool_threads import on_pool
 from incus_actors.drivers.storage.specs import VolumeSpec
 from incus_actors.errors import BadRequestError, NotFoundError
-from incus_actors.model.transaction import Transaction, joined
+from incus_actors.model.transaction import Transaction, joined, portions
 from incus_actors.state.queries import plans as plan_queries
 from incus_actors.state.queries import volumes as volume_queries
 from incus_actors.state.queries.instances import InstanceRecord
@@ -94,8 +94,10 @@ class InstancePlans:
         if isinstance(contents, Contents):
             with self._host.pins.hold(contents.image.fingerprint):
                 await self._storage.ask(CreateVolume(volume, contents.image, contents.progress), deadline_s=WORK_S)
-        else:
-            change = await contents(record, volume)
+        elif (rows := await contents(record, volume)) is not None:
+            *first, change = portions(rows)  # of any number of snapshots: they go with the instance if it is undone
+            for portion in first:
+                await self._host.commit(portion)
         await self._host.driver.prepare(self._host.spec(record))
         work.result = volume
         return change

@@ -8,14 +8,14 @@ import tarfile
 
 import pytest
 import yaml
-from instance_kit import machines
+from instance_kit import ignore, machines
 
 from incus_actors.actors import host as hosts
 from incus_actors.drivers.helpers import bounded_yaml
 from incus_actors.drivers.storage import backup_files
 from incus_actors.errors import ApiError, BadRequestError
 from incus_actors.model.caller import Caller
-from incus_actors.model.instances import InstanceSnapshotsPost
+from incus_actors.model.instances import InstanceSnapshotsPost, InstanceSource, InstancesPost
 from incus_actors.model.volumes import BackupsPost
 from incus_actors.services.instances.backups import notes
 from incus_actors.services.storage import backup_index
@@ -76,6 +76,20 @@ async def test_no_backup_is_made_that_could_not_be_imported(tmp_path, monkeypatc
                 with pytest.raises(ApiError, match="could not be imported"):
                     await backups.create("default", "c1", BackupsPost(name="whole"))
                 await backups.create("default", "c1", BackupsPost(name=name, volume_only=True))
+
+
+@pytest.mark.skipif(os.geteuid() != 0, reason="unpacks images with owners: run as root")
+async def test_snapshots_may_say_more_than_one_entry_of_the_log_takes(tmp_path):
+    """Such an instance was exported well, and could be neither imported nor copied."""
+    long = "x" * 350_000
+    async with machines(tmp_path) as (machine,):
+        await machine.create("c1", source=InstanceSource(type="none"), config={"user.long": long})
+        for name in "stu":
+            await machine.instances.snapshots.create("default", "c1", InstanceSnapshotsPost(name=name))
+        post = InstancesPost(name="c2", source=InstanceSource(type="copy", source="c1"))
+        await machine.instances.copies.copy(machine.instances.creator.check("default", post), ignore)
+        copied = machine.instances.snapshots.all_of("default", "c2")
+        assert [(one.name, one.config["user.long"]) for one in copied] == [(name, long) for name in "stu"]
 
 
 async def test_few_wait_for_their_turn(monkeypatch):

@@ -30,7 +30,7 @@ from incus_actors.errors import ApiError, BadRequestError, ForbiddenError, NotFo
 from incus_actors.model.architectures import number_of
 from incus_actors.model.caller import Caller
 from incus_actors.model.instances import InstanceSource, InstancesPost
-from incus_actors.model.transaction import Transaction, joined
+from incus_actors.model.transaction import Transaction, joined, portions
 from incus_actors.services.instances.backups.backup_index import (
     OTHER_INDEX,
     InstanceIndex,
@@ -184,7 +184,7 @@ class InstanceImportService:
 
     async def adopt(self, project: str, kind: str, pool: str, index: InstanceIndex, caller: Caller | None) -> None:
         """Write down an instance of this type whose files are in a pool of this member already. Raises ApiError; then there is none, or one
-        without snapshots if those are refused."""
+        without the snapshots that are refused."""
         host, name = self._host, index.name
         self._check_free(project, name)
         checked, origin = self._checked(project, name, pool, index, type_=kind)
@@ -194,7 +194,8 @@ class InstanceImportService:
         await on_pool(_write_notes, driver.volume_path(volume), trees, index)
         instance_id = await self._creator.adopt(checked, origin, caller)
         if index.snapshots:
-            await host.commit(self._snapshot_rows(instance_id, index))
+            for portion in portions(self._snapshot_rows(instance_id, index)):
+                await host.commit(portion)
 
     def _snapshot_rows(self, instance_id: int, index: InstanceIndex) -> Transaction:
         planned = plan_queries.there(self._host.database())

@@ -67,7 +67,7 @@ def ruleset(
     """Return what `nft -f` makes one bridge's table of, whatever was there before."""
     lines = [f"table inet {table} {{}}", f"delete table inet {table}", f"table inet {table} {{"]
     found = {version: subnet_of(config.get(f"ipv{version}.address")) for version in (4, 6)}
-    translated = _translation(found, config)
+    translated = _translation(network, found, config)
     if translated:
         lines += chain("translate", "nat", "postrouting", 100, translated)
     guarded = [
@@ -289,7 +289,7 @@ def _filtered(network: str, config: Mapping[str, str], acls: Iterable[Acl]) -> l
     ]
 
 
-def _translation(found: Mapping[int, Network | None], config: Mapping[str, str]) -> list[str]:
+def _translation(network: str, found: Mapping[int, Network | None], config: Mapping[str, str]) -> list[str]:
     rules = []
     for version, family in ((4, "ip"), (6, "ip6")):
         subnet = found[version]
@@ -297,7 +297,8 @@ def _translation(found: Mapping[int, Network | None], config: Mapping[str, str])
             continue
         source = config.get(f"ipv{version}.nat.address")
         action = f"snat {family} to {source}" if source else "masquerade"
-        rules.append(f"{family} saddr {subnet} {family} daddr != {subnet} {action}")
+        # With br_netfilter it sees what stays on the bridge, too: a broadcast would come from the bridge's own address
+        rules.append(f'oifname != "{network}" {family} saddr {subnet} {family} daddr != {subnet} {action}')
     return rules
 
 

@@ -45,7 +45,7 @@ async def test_a_bridge_is_made_and_leaves_nothing(driver):
         "ip saddr 10.99.1.9 ip daddr 10.99.1.9 tcp dport { 80, 90-92 } masquerade",
     ):
         assert forward in text
-    assert "ip saddr 10.99.1.0/24 ip daddr != 10.99.1.0/24 masquerade" in text
+    assert 'oifname != "br0" ip saddr 10.99.1.0/24 ip daddr != 10.99.1.0/24 masquerade' in text
     assert "ip6 saddr fd42:99::/64 ip6 daddr != fd42:99::/64 masquerade" in text
     assert await driver.made() == {"br0"}
     await driver.remove("br0")

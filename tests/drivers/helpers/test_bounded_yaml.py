@@ -23,3 +23,10 @@ def test_few_keys_are_numbers() -> None:
     assert len(bounded_yaml.load(b"".join(lines[:100]))) == 100
     with pytest.raises(ValueError, match="too much"):
         bounded_yaml.load(b"".join(lines))
+
+
+def test_what_is_long_is_a_text_without_a_look_at_it():
+    long = "1:" * 100 + "1"
+    assert bounded_yaml.load(f"a: {long}\nb: 1:1".encode()) == {"a": long, "b": 61}
+    with pytest.raises(ValueError, match="too long"):
+        bounded_yaml.load(f"a: !!int {long}".encode())

@@ -77,7 +77,8 @@ class Database:
         self._path = path
         self._reader: Snapshot | None = None
         self._idle: list[Snapshot] = []
-        self.switches = 0  #: how often another file was given
+        self._has_lent = False  #: whether a snapshot has ever had the connection of the plain reads
+        self.switches = 0  #: how often another file was given, or another connection took over the plain reads
 
     @property
     def path(self) -> Path:
@@ -89,6 +90,7 @@ class Database:
     def _open(self) -> Snapshot:
         if self._reader is None:
             self._reader = Snapshot(self.path)
+            self.switches += self._has_lent
         return self._reader
 
     def query(self, sql: str, params: Sequence[Value] = ()) -> list[sqlite3.Row]:
@@ -108,7 +110,12 @@ class Database:
         """Give one consistent moment on a connection of its own, so that others' reads stay up to date even
         when the block awaits something."""
         path = self.path
-        connection = self._idle.pop() if self._idle else Snapshot(path)
+        # Each connection reads the whole schema first, 5 ms and half a MB: there is a second one only once two are needed at a time
+        lent = None if self._idle else self._reader
+        connection = self._idle.pop() if self._idle else lent or Snapshot(path)
+        if lent is not None:
+            self._reader, self._has_lent = None, True
+        switches = self.switches
         broken = True
         try:
             connection.query("BEGIN")
@@ -119,6 +126,8 @@ class Database:
         finally:
             if broken or path != self._path or len(self._idle) >= 4:
                 connection.close()
+            elif lent is not None and switches == self.switches:
+                self._reader = lent
             else:
                 self._idle.append(connection)
 

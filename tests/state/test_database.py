@@ -53,6 +53,25 @@ def test_a_snapshot_stands_still_while_others_move_on(path: Path) -> None:
         assert again.scalar("SELECT COUNT(*) FROM t") == 2
 
 
+def test_a_second_connection_is_opened_only_when_two_are_needed(path: Path) -> None:
+    """What SQLite says of changes (data_version) is each connection's own: who remembers it must hear of another one."""
+    database = Database(path)
+    database.scalar("SELECT 1")
+    before = database.switches
+    with database.snapshot() as snapshot:
+        assert snapshot.scalar("SELECT COUNT(*) FROM t") == 1
+    write(path, "INSERT INTO t (a) VALUES (2)")
+    assert (database.scalar("SELECT COUNT(*) FROM t"), database.switches) == (2, before)
+    for count in (3, 4):
+        with database.snapshot() as again:
+            write(path, "INSERT INTO t (a) VALUES (2)")
+            assert (again, database.scalar("SELECT COUNT(*) FROM t"), database.switches) == (
+                snapshot,
+                count,
+                before + 1,
+            )
+
+
 def test_a_failing_block_does_not_poison_the_next(path: Path) -> None:
     database = Database(path)
     with pytest.raises(sqlite3.OperationalError), database.snapshot() as snapshot:

@@ -121,7 +121,7 @@ class ImageService:
 
     def _listed_images(self, project: str | None) -> list[Image]:
         database = self._host.database()
-        version = database.switches, database.scalar("PRAGMA data_version")
+        version = database.scalar("PRAGMA data_version"), database.switches  # asking may be a switch
         if version != self._listed_at or len(self._listed) >= LISTS_MAX:
             self._listed, self._listed_at = {}, version
         if project not in self._listed:

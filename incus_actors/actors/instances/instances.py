@@ -54,6 +54,7 @@ from incus_actors.tasks import gather_in_turns
 
 with lazy.imports():
     from incus_actors.actors.instances.instance import InstanceActor
+    from incus_actors.drivers.lxc.liblxc import has_rebooted
 
 _log = logging.getLogger(__name__)
 
@@ -212,12 +213,17 @@ class InstancesSupervisor(Actor):
             if status is not RunStatus.STOPPED:
                 await self._note_power(record, "RUNNING")
                 (await self._ref(record)).tell(ProfilesChanged())  # they may have been changed while we were away
-            elif _should_run(record) and not evacuated:
+            elif (_should_run(record) or self._has_rebooted(record)) and not evacuated:
                 wanted.append(record)
             elif not evacuated:
                 await self._note_power(record, "STOPPED")
         room = asyncio.Semaphore(STARTS_MAX)
         await asyncio.gather(*(self._start_in_order(line, room) for line in self._lines(wanted)))
+
+    def _has_rebooted(self, record: InstanceRecord) -> bool:
+        """Whether its root has rebooted it while no daemon was there to start it again: that is no boot of the host."""
+        ran = record.config.get("volatile.last_state.power") == "RUNNING"
+        return ran and has_rebooted(self._host.status_spec(record).instance_dir)
 
     def _lines(self, records: Sequence[InstanceRecord]) -> list[list[InstanceRecord]]:
         """Return who waits for each other, in the order given: as in Incus all instances of the operator's, whatever their projects;

@@ -331,9 +331,6 @@ class LxcDriver:
         if running := self._find(spec, pid):
             await lxc_devices.found(spec, running.init.pid)
             return True
-        if liblxc.has_rebooted(spec.instance_dir) and not self.leases.has(spec.disk_name):  # while nobody was here
-            await self._start(spec)
-            return True
         if grouped:
             await self._host.remove_groups(spec, kill=True)
         await lxc_devices.ended(self._helper, spec)

@@ -17,6 +17,7 @@ from incus_actors.actors.instances.old_output import EXEC_OUTPUT, KEPT_S, remove
 from incus_actors.actors.instances.states import CollectStates
 from incus_actors.domain.instance_config import DISK_SIZE
 from incus_actors.drivers.base import DriverError, RunStatus
+from incus_actors.drivers.lxc.liblxc import REBOOT_MARKER
 from incus_actors.errors import MemberError, NotFoundError
 from incus_actors.model.instances import InstancePatch, InstanceSource, InstancesPost, InstanceStatePut
 from incus_actors.tasks import spawn
@@ -101,6 +102,15 @@ async def test_after_a_reboot_what_ran_runs_again_by_priority(machine):
     starts = [call for call in machine.driver.calls if call.startswith("start")]
     assert starts[0] == "start b"
     await until(lambda: machine.config("never")["volatile.last_state.power"] == "STOPPED")
+
+
+async def test_what_has_rebooted_itself_while_the_daemon_was_away_runs_again(machine):
+    await machine.create("c1", start=True, config={"boot.autostart": "false"})
+    directory = machine.host.status_spec(machine.host.record(1)).instance_dir
+    directory.mkdir(parents=True, exist_ok=True)
+    (directory / REBOOT_MARKER).touch()
+    await machine.restart(machine.driver.running.clear)
+    await until(lambda: "c1" in machine.driver.running)
 
 
 async def test_nothing_starts_after_a_reboot_until_a_quorum_has_confirmed_the_rows(machine, monkeypatch):

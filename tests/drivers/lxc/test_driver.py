@@ -26,6 +26,7 @@ from incus_actors.drivers.base import (
     RunStatus,
 )
 from incus_actors.drivers.lxc import driver as lxc_driver
+from incus_actors.drivers.lxc import liblxc
 from incus_actors.drivers.lxc.config import lease_group
 from incus_actors.drivers.lxc.driver import LxcDriver
 from incus_actors.drivers.lxc.host import find_init
@@ -262,8 +263,10 @@ async def test_a_reboot_while_no_daemon_is_there(lxc_machine: Machine) -> None:
     driver = LxcDriver(lxc_machine.directory)
     assert driver.availability().available
     lxc_machine.driver = driver
-    assert await driver.recover([spec]) == [spec]
-    assert (await driver.state(spec)).init_pid != first.init_pid
+    assert await driver.recover([spec]) == [], "whether it may run is known when a quorum has confirmed the rows"
+    assert liblxc.has_rebooted(spec.instance_dir)
+    assert (await driver.start(spec)).init_pid != first.init_pid
+    assert not liblxc.has_rebooted(spec.instance_dir)
 
 
 async def test_a_dead_monitor_is_cleaned_up_after(lxc_machine: Machine) -> None:

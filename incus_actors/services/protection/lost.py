@@ -105,7 +105,7 @@ class LostVolumes:
             )
         project = self._project_of(row)
         original = instance_queries.find(self._host.database(), project, row.config[LOST_FROM])
-        post = self._like(original, row.pool)
+        post = self._like(original, row)
         post.name = name or row.name.replace(".", "-")[-63:].lstrip("-0123456789")
         checked = self._creator.check_settings(project, post)
         storage = self._system.ref(STORAGE_PATH)
@@ -131,7 +131,7 @@ class LostVolumes:
                 return project.name
         raise NotFoundError("The project of the instance that wrote it is no more")
 
-    def _like(self, original: InstanceRecord | None, pool: str) -> InstancesPost:
+    def _like(self, original: InstanceRecord | None, row: VolumeRow) -> InstancesPost:
         """Return a request for an instance like another one, in the pool of the volume."""
         post = InstancesPost()
         if original is not None:
@@ -141,7 +141,8 @@ class LostVolumes:
         expanded = {} if original is None else original.expanded_devices
         name = next((name for name, device in expanded.items() if rules.is_root_disk(device)), "root")
         root = {key: value for key, value in expanded.get(name, {}).items() if not key.startswith("initial.")}
-        post.devices[name] = {**root, "type": "disk", "path": "/", "pool": pool}
+        size = {"size": row.config["size"]} if original is None and row.config.get("size") else {}
+        post.devices[name] = {**root, **size, "type": "disk", "path": "/", "pool": row.pool}
         return post
 
 

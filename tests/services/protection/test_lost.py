@@ -24,7 +24,7 @@ pytestmark = pytest.mark.skipif(os.geteuid() != 0, reason="volumes belong to roo
 @pytest.fixture
 async def machine(tmp_path: Path) -> AsyncIterator[Machine]:
     async with machines(tmp_path) as (found,):
-        config = {"user.actors.lost_from": "db", "user.actors.lost_since": "2026-12-20T09:00:00Z"}
+        config = {"user.actors.lost_from": "db", "user.actors.lost_since": "2026-12-20T09:00:00Z", "size": "5MiB"}
         await found.volumes.life.create("local", "default", VolumesPost(name="db.lost-20261220-0900", config=config))
         yield found
 
@@ -56,6 +56,7 @@ async def test_nothing_strange_comes_into_the_instance_that_is_made_of_one(machi
     await machine.execute(nonsense, "user.actors.lost_since")
     assert await lost.files(one.id), "a time that is none means all files"
     assert await lost.restore(one.id, "db") == "db"
+    assert machine.instances.life.record("default", "db").devices["root"]["size"] == "5MiB", "limits.disk needs one"
     volume = machine.volume("db")
     assert {path.name for path in volume.iterdir()} == {"rootfs", "apply-template"}
     assert volume.stat().st_mode & 0o777 == 0o700, "users of the host could run what is root's in it"

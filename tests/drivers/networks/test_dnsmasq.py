@@ -70,7 +70,7 @@ async def test_nobody_has_an_address_that_dhcp_gave_to_another(driver, process):
         done = lease_of(first)
         assert "lease of 10.99.1.77 obtained" in done.stdout + done.stderr
         nic = {"host_name": f"v{stranger}", "nictype": "bridged", "hwaddr": "10:66:6a:00:00:99"}
-        await nft.load(nic_rules({**nic, "shared": "10.99.1.1,fd42:99::1"}))
+        await nft.load(nic_rules({**nic, "parent": "br0", "shared": "10.99.1.1,fd42:99::1"}))
         for address in ("10.99.1.77/24", "10.99.1.99/24", f"{one}/64", f"{other}/64"):
             ip("-n", stranger, "addr", "replace", address, "dev", "eth0", *(["nodad"] if ":" in address else []))
         inside(first, "sh", "-c", "echo 1 > /proc/sys/net/ipv6/conf/eth0/disable_ipv6")  # or it answers itself
@@ -96,7 +96,7 @@ async def test_nobody_has_an_address_that_somebody_trusted_has_by_himself(driver
         ip("-n", first, "addr", "replace", "10.99.1.50/24", "dev", "eth0")
         assert await neighbour("10.99.1.50") == "10:66:6a:00:00:05"
         nic = {"host_name": f"v{stranger}", "nictype": "bridged", "hwaddr": "10:66:6a:00:00:99"}
-        await nft.load(nic_rules({**nic, "shared": "10.99.1.1,fd42:99::1"}))
+        await nft.load(nic_rules({**nic, "parent": "br0", "shared": "10.99.1.1,fd42:99::1"}))
         await driver.ensure(spec())  # as before each start of an instance
         ip("-n", first, "addr", "flush", "dev", "eth0")  # it says nothing just now
         for address in ("10.99.1.50/24", "10.99.1.99/24"):

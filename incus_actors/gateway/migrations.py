@@ -26,9 +26,8 @@ if TYPE_CHECKING:
     from incus_actors.model.caller import Caller
 
 CONNECT_S: Final = 60.0  #: for the other server: its part of the request may still wait for its turn
-OF_TENANT_MAX: Final = (
-    16  #: at a time, for one caller who is limited to projects: each has two connections, and programs of the host
-)
+#: At a time, for one caller who is limited to projects: each has two connections, and programs of the host
+OF_TENANT_MAX: Final = 16
 
 
 class Migrations(Struct, frozen=True):

@@ -68,8 +68,8 @@ def joined(first: Transaction, *others: Transaction) -> Transaction:
 
 
 def portions(whole: Transaction, size_bytes: int = 256 << 10) -> list[Transaction]:
-    """Return transactions, one at least, that do the same one after the other, each under all guards and small enough for an entry of the log. Only
-    for who takes back what the first have done when a later one fails."""
+    """Return transactions, one at least, that do the same one after the other, each under all guards and small enough for an entry of the log.
+    What the first have done stays when a later one fails."""
     parts, size = [list[Statement]()], 0
     for statement in whole.statements:
         own = len(msgpack.encode(statement))

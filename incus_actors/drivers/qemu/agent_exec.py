@@ -25,9 +25,8 @@ from incus_actors.tasks import spawn
 CONTROL: Final = "control"
 _READ_BYTES: Final = 32 << 10
 _NEVER: Final = None
-_WORD: Final = re.compile(
-    r"[A-Za-z0-9-]{1,128}"
-)  #: ids and secrets: addresses are made of them, which aiohttp remembers
+#: Ids and secrets: addresses are made of them, which aiohttp remembers
+_WORD: Final = re.compile(r"[A-Za-z0-9-]{1,128}")
 HANG_UP_S: Final = 15.0
 
 Pipe = tuple[asyncio.StreamReader, asyncio.StreamWriter]

@@ -196,6 +196,11 @@ def peer_interface(host_name: str) -> str:
     return _hashed("in", host_name)
 
 
+def ifb_interface(owner: str) -> str:
+    """Return the name of the interface through which goes what a tenant's nic sends."""
+    return _hashed("ifb", owner)
+
+
 def temporary_interface(host_name: str) -> str:
     """Return the name that a pair's end on the host has until it is marked as ours: nobody else's looks like that."""
     return _hashed("ia", host_name)

@@ -21,6 +21,7 @@ from incus_actors.drivers.lxc import device_notes, routed
 from incus_actors.drivers.lxc.config import (
     PAIRED,
     host_interface,
+    ifb_interface,
     inside_name,
     nic_parent,
     peer_interface,
@@ -28,7 +29,7 @@ from incus_actors.drivers.lxc.config import (
 )
 from incus_actors.drivers.networks import nft
 from incus_actors.drivers.networks.network_helper import NetworkHelper
-from incus_actors.drivers.networks.nic_tables import OWNER, PROJECT, filters_of, nic_rules, rates_bytes, table_of
+from incus_actors.drivers.networks.nic_tables import IFB, OWNER, PROJECT, filters_of, nic_rules, rates_bytes, table_of
 from incus_actors.model.config_values import is_true
 from incus_actors.model.network_values import items, parse_address, parse_hwaddr, parse_network
 
@@ -54,6 +55,7 @@ _TUNED: Final = (
     "ipv6.routes",
     SHARED,
     PROJECT,
+    IFB,
     _UNFINISHED,
 )
 _PLUGGED: Final = "plugged"  #: in the file: it came while the container ran, so liblxc does not know of it
@@ -75,7 +77,7 @@ def nics_of(spec: InstanceSpec) -> dict[str, dict[str, str]]:
         nic["host_name"] = host_interface(spec, name)
         nic[OWNER] = hashlib.sha256(f"{spec.instance_dir}/{name}".encode()).hexdigest()[:20]
         if SHARED in nic:
-            nic[PROJECT] = spec.project
+            nic[PROJECT], nic[IFB] = spec.project, ifb_interface(nic[OWNER])
         hwaddr = device.get("hwaddr") or spec.config.get(f"volatile.{name}.hwaddr", "")
         if hwaddr:
             nic["hwaddr"] = hwaddr
@@ -200,7 +202,7 @@ class _OfContainer:
             return
         await self._helper.call("nic_pair", _request(nic, 0))
         try:
-            await load_filters(nic)
+            await load_filters(self._helper, nic)
             await self._helper.call("nic_add", _request(nic, self._pid))
             await routed.connect(self._helper, nic, _mark(nic), self._pid)
         except DriverError:
@@ -211,10 +213,21 @@ class _OfContainer:
         await self._helper.call("nic_remove", _request(nic, self._pid))
 
 
-async def load_filters(nic: Nic) -> None:
+async def load_filters(helper: NetworkHelper, nic: Nic) -> None:
     """Have the filters of a nic in force before a running instance gets it. Raises DriverError."""
     if filters_of(nic):
-        await nft.load(nic_rules(nic))
+        await _load_rules(helper, nic)
+
+
+async def _load_rules(helper: NetworkHelper, nic: Nic) -> None:
+    if IFB in nic:
+        await helper.call("nic_ifb", {"name": nic[IFB], "mark": _mark(nic)})
+    await nft.load(nic_rules(nic))
+
+
+async def _remove_ifb(helper: NetworkHelper, nic: Nic) -> None:
+    if IFB in nic:
+        await helper.call("link_down", {"name": nic[IFB], "mark": _mark(nic)})
 
 
 async def make_tap(helper: NetworkHelper, nic: Nic) -> None:
@@ -253,7 +266,7 @@ async def _plug(helper: NetworkHelper, spec: InstanceSpec, hands: Hands) -> None
         try:
             if name not in there:
                 was = await _as_it_was(helper, nic)
-                await _give(hands, spec, there, name, nic)
+                await _give(helper, hands, spec, there, name, nic)
                 before = there[name] = {**_made(nic), **was, OWNER: nic[OWNER], _PLUGGED: "1"}
             nic = {**_asked(nic), **{key: before[key] for key in (_PLUGGED, OWNER, *_WAS) if key in before}}
             note(spec, {**there, name: _between(before, nic)})
@@ -274,13 +287,15 @@ def _between(old: Nic, new: Nic) -> Nic:
     return {**old, **new, **routes, _UNFINISHED: "1"}
 
 
-async def _give(hands: Hands, spec: InstanceSpec, there: Mapping[str, Nic], name: str, nic: Nic) -> None:
+async def _give(
+    helper: NetworkHelper, hands: Hands, spec: InstanceSpec, there: Mapping[str, Nic], name: str, nic: Nic
+) -> None:
     if nic["nictype"] in PAIRED:
         note(spec, {**there, name: {**nic, _COMING: "1"}})
     try:
         await hands.give(name, nic)
     except DriverError:
-        await _remove_tables(nic)
+        await _remove_rules(helper, nic)
         note(spec, there)
         raise
 
@@ -358,7 +373,9 @@ async def _tune(helper: NetworkHelper, nic: Nic, old: Nic | None = None) -> None
         **_routes(nic, old or {}),
     }
     await helper.call("nic_tune", request)
-    await nft.load(nic_rules(nic))
+    await _load_rules(helper, nic)
+    if old and IFB not in nic:
+        await _remove_ifb(helper, old)
 
 
 def _routes(nic: Nic, old: Nic) -> dict[str, Any]:
@@ -374,10 +391,10 @@ async def _untune(helper: NetworkHelper, nic: Nic) -> None:
     if nic.get("nictype") == "bridged" and (nic.get("ipv4.routes") or nic.get("ipv6.routes")):
         await helper.call("nic_unroute", _routes({**nic, "ipv4.routes": "", "ipv6.routes": ""}, nic))
     await routed.disconnect(helper, nic, _mark(nic))
-    await _remove_tables(nic)
+    await _remove_rules(helper, nic)
 
 
-async def _remove_tables(nic: Nic) -> None:
+async def _remove_rules(helper: NetworkHelper, nic: Nic) -> None:
     if not _may_have_tables(nic):
         return
     there = await nft.tables()
@@ -385,6 +402,7 @@ async def _remove_tables(nic: Nic) -> None:
     for family in ("netdev", "bridge"):
         if f"{family} {table}" in there:
             await nft.remove(family, table)
+    await _remove_ifb(helper, nic)
 
 
 def _may_have_tables(nic: Nic) -> bool:

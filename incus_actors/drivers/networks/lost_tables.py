@@ -16,7 +16,7 @@ from incus_actors.drivers.base import DriverError
 from incus_actors.drivers.lxc import device_notes
 from incus_actors.drivers.networks import nft
 from incus_actors.drivers.networks.netlink import in_thread
-from incus_actors.drivers.networks.nic_tables import nic_rules
+from incus_actors.drivers.networks.nic_tables import IFB, nic_rules
 
 log = logging.getLogger(__name__)
 
@@ -62,9 +62,10 @@ def _text(path: Path) -> str:
 
 
 def _has_end(nic: dict[str, str]) -> bool:
-    """Return whether a nic has an end on the host: notes outlive a crash of the machine."""
+    """Return whether a nic has its interfaces on the host: notes are written first, and outlive a crash of the machine."""
     try:
         socket.if_nametoindex(nic["host_name"])
+        socket.if_nametoindex(nic.get(IFB, "lo"))
     except OSError:
         return False
     return True

@@ -225,7 +225,10 @@ def connections(table: str, network: str, config: Mapping[str, str], share: int)
     foreign = f'iifname != "{network}" {_OF_TENANT} meta l4proto {{ tcp, udp }} th dport 53'
     names = [f"{foreign} {'ip' if one.version == 4 else 'ip6'} daddr {one} drop" for one in _addresses(config)]
     over = f"add @open {{ meta mark ct count over {max(share // _LISTS, 1)} }}"
-    rules = [f"{marked} ct state new ct status & confirmed == 0 {over} drop", f"{marked} meta mark set 0"]
+    # The host believes an error about a packet that it has never sent, and lowers its MTU towards whoever is named there
+    errors = ("icmp type destination-unreachable", "icmpv6 type packet-too-big")
+    rules = [f"{marked} ct state invalid {error} drop" for error in errors]
+    rules += [f"{marked} ct state new ct status & confirmed == 0 {over} drop", f"{marked} meta mark set 0"]
     # One packet in a victim's name would make all that follows an answer, which passes the victim's lists
     nameless = ("ip saddr != 0.0.0.0", "ip6 saddr != { ::, fe80::/10 }")
     forged = [f"{marked} {source} fib saddr . iif oif missing drop" for source in nameless]

@@ -11,7 +11,14 @@ from typing import Final
 from incus_actors.domain.networks.nic_filters import SHARED
 from incus_actors.domain.networks.nics import parse_rate
 from incus_actors.drivers.networks import nft
-from incus_actors.drivers.networks.strangers import NA_STATION, READABLE, no_neighbour, not_the_bridge, own_link_local
+from incus_actors.drivers.networks.strangers import (
+    NA_STATION,
+    ONE_REQUEST,
+    READABLE,
+    no_neighbour,
+    not_the_bridge,
+    own_link_local,
+)
 from incus_actors.model.config_values import is_true
 from incus_actors.model.network_values import items, parse_address, parse_hwaddr, parse_network
 
@@ -19,6 +26,9 @@ Nic = Mapping[str, str]
 
 PROJECT: Final = "project"  #: of a nic among strangers: for whom its connections count
 OWNER: Final = "owner"  #: whose the nic is, on its interface and in the names of its tables: anybody may choose a name
+#: Of a nic among strangers: the interface without offloads that its packets pass before any rule. Root says where a checksum is to be
+#: written and where a packet is to be cut, and the kernel does both as late as it can: it wrote over the port that the rules had seen.
+IFB: Final = "ifb"
 _READ: Final = "jump readable"
 
 
@@ -44,6 +54,8 @@ def nic_rules(nic: Nic) -> str:
     first = ["ether daddr 01:80:c2:00:00:00-01:80:c2:00:00:0f drop"] if filters else []
     if egress:
         first.append(f"limit rate over {egress} bytes/second burst {max(egress // 10, 65536)} bytes drop")
+    if IFB in nic:
+        first.append(f'fwd to "{nic[IFB]}"')
     chains = _chain("nic", f"type filter hook ingress {device}", first) if first else []
     if nic.get("limits.priority"):
         chains += _chain(
@@ -82,6 +94,8 @@ def filters_of(nic: Nic) -> list[str]:
         ]
     if hwaddr and nic.get(SHARED):
         rules += no_neighbour(hwaddr, nic.get("parent", ""), nic[SHARED])
+    if SHARED in nic and IFB not in nic:  # it runs since an earlier release
+        rules.append(ONE_REQUEST)
     if four:
         rules += _only(nic, 4)
     if six and hwaddr:

@@ -16,8 +16,8 @@ NA_STATION: Final = "@th,208,48"
 #: For whom a request of DHCP wants an address.
 _DHCP_STATION: Final = "@th,288,48"
 _DHCP_KIND: Final = "@th,72,16"  #: ... and the type and length of that address, which tell clients apart, too
-#: Too little for two requests (236 bytes each, RFC 951) behind the headers: the kernel cuts a packet of several (UDP GSO) after the rules
-_DHCP_BYTES_MAX: Final = 20 + 8 + 2 * 236 - 1
+#: Too little for two requests (236 bytes each, RFC 951) behind the headers, where the kernel cuts a packet of several (UDP GSO) after the rules
+ONE_REQUEST: Final = f"udp dport 67 meta length > {20 + 8 + 2 * 236 - 1} drop"
 _DISCOVERY: Final = "nd-router-solicit, nd-neighbor-solicit, nd-neighbor-advert"
 
 #: A chain that drops what the other rules can't read: a rule that doesn't find its field lets the packet pass.
@@ -76,7 +76,6 @@ def no_neighbour(hwaddr: str, network: str, addresses: str) -> list[str]:
         f"udp dport 67 {_DHCP_KIND} != 0x0106 drop",
         "udp dport 67 ip frag-off & 0x3fff != 0 drop",  # no rule sees what is in a later fragment
         "udp dport 67 @th,192,32 != 0 drop",  # `yiaddr`: dnsmasq repeats it for a DHCPINFORM, as if it had given that address
-        f"udp dport 67 meta length > {_DHCP_BYTES_MAX} drop",
         f"icmpv6 type nd-neighbor-advert @th,152,16 0xfffe @th,128,64 != {own} drop",
         # In whatever subnet: the bridge may get another one while this nic lives
         f"icmpv6 type {{ {_DISCOVERY} }} @nh,152,16 0xfffe @nh,128,64 != {own} drop",

@@ -158,7 +158,7 @@ class _Hands:
         """Make its end on the host, then the nic."""
         await nics.make_tap(self._helper, nic)
         try:
-            await nics.load_filters(nic)
+            await nics.load_filters(self._helper, nic)
             await _in(self._hypervisor, self._spec, name, lambda tree: interface(nic, port=free_port(tree)))
         except DriverError:
             await nics.remove_tap(self._helper, nic)

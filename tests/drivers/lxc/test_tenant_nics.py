@@ -41,6 +41,25 @@ async def test_no_interface_of_his_comes_to_the_host(lxc_machine: Machine) -> No
         assert [link["ifname"] for link in json.loads(ip("-j", "link"))] == ["lo", "br0"]
 
 
+async def test_his_ifb_is_there_while_he_is_a_stranger(lxc_machine: Machine) -> None:
+    def ifbs() -> int:
+        return len([one for one in json.loads(ip("-j", "link", "show", "up", "type", "ifb")) if one])
+
+    with namespace():
+        ip("link", "add", "br0", "up", "type", "bridge")
+        nic = {"type": "nic", "nictype": "bridged", "parent": "br0", "hwaddr": "10:66:6a:00:00:01"}
+        trusted = replace(await lxc_machine.create("g1-ifb"), devices={"eth0": nic})
+        stranger = replace(trusted, devices={"eth0": {**nic, "shared": "none"}})
+        lxc_machine.specs[:] = [stranger]
+        await lxc_machine.driver.start(stranger)
+        assert ifbs() == 1
+        for spec, count in ((trusted, 0), (stranger, 1), (replace(trusted, devices={}), 0), (stranger, 1)):
+            await lxc_machine.driver.update_devices(spec)
+            assert ifbs() == count
+        await lxc_machine.driver.stop(stranger, force=True)
+        assert ifbs() == 0
+
+
 async def test_he_ends_his_container_while_its_nics_change(
     lxc_machine: Machine, monkeypatch: pytest.MonkeyPatch
 ) -> None:

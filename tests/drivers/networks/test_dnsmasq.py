@@ -8,6 +8,7 @@ import re
 import shutil
 import signal
 import socket
+import struct
 import subprocess
 import sys
 from pathlib import Path
@@ -252,6 +253,25 @@ async def test_a_tenant_sends_nothing_in_the_name_of_another_network(driver):
             )
             assert inside(stranger, sys.executable, "-c", sends).returncode == 0
         assert server.recvfrom(1)[1][0] == "10.99.1.5"
+
+
+async def test_a_tenant_does_not_tell_the_host_its_mtu_towards_others(driver):
+    def with_checksum(data: bytes, at: int) -> bytes:
+        total = -sum(struct.unpack(f">{len(data) // 2}H", data)) % 0xFFFF
+        return data[:at] + struct.pack(">H", total) + data[at + 2 :]
+
+    ends = socket.inet_aton("10.99.1.1") + socket.inet_aton("10.99.1.9")
+    never_sent = with_checksum(struct.pack(">BxH4xBB2x", 0x45, 28, 64, 1) + ends, 10) + bytes(8)
+    too_big = with_checksum(struct.pack(">BB4xH", 3, 4, 600) + never_sent, 2)
+    sends = f"import socket; socket.socket(type=3, proto=1).sendto({too_big!r}, ('10.99.1.1', 0))"
+    await driver.ensure(spec())
+    with station("br0") as stranger:
+        ip("-n", stranger, "addr", "replace", "10.99.1.5/24", "dev", "eth0")
+        ip("-n", stranger, "neigh", "replace", "10.99.1.1", "lladdr", link("br0")["address"], "dev", "eth0")
+        for keys, believed in (({"shared": "10.99.1.1", "project": "p"}, False), ({}, True)):
+            await nft.load(nic_rules({"host_name": f"v{stranger}", **keys}))
+            assert inside(stranger, sys.executable, "-c", sends).returncode == 0
+            assert ("mtu 600" in ip("route", "get", "10.99.1.9")) is believed
 
 
 async def test_the_address_of_a_nic_that_is_gone_is_free(driver, process):

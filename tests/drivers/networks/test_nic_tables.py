@@ -10,8 +10,10 @@ import pytest
 from netns_kit import ip, namespace, needs_network
 
 from incus_actors.drivers.commands import run
+from incus_actors.drivers.lxc.nics import load_filters
 from incus_actors.drivers.networks import nft
 from incus_actors.drivers.networks.dnsmasq import read_leases
+from incus_actors.drivers.networks.network_helper import NetworkHelper
 from incus_actors.drivers.networks.nic_tables import nic_rules
 
 pytestmark = [pytest.mark.real, needs_network]
@@ -93,11 +95,45 @@ async def test_no_request_of_dhcp_hides_another_one_or_names_the_answer():
         other.bind(("other", 0x800))
         for size, given in ((2 * 236, "0.0.0.0"), (300, "10.0.0.5"), (400, "0.0.0.0")):
             request = (b"\1\1\6" + bytes(13) + socket.inet_aton(given) + bytes(8) + HIS).ljust(size, b"\0")
-            head = struct.pack(">BxH4xBB", 0x45, 28 + size, 64, 17)
-            checksum = -sum(struct.unpack(">5H", head)) % 0xFFFF
-            packet = head + struct.pack(">H4xIHHH2x", checksum, 0xFFFFFFFF, 68, 67, 8 + size) + request
-            his.send(b"\xff" * 6 + HIS + b"\x08\0" + packet)
+            his.send(datagram(67, request))
         assert len(other.recv(2000)) == 14 + 28 + 400
+
+
+def datagram(port: int, body: bytes) -> bytes:
+    head = struct.pack(">BxH4xBB", 0x45, 28 + len(body), 64, 17)
+    checksum = -sum(struct.unpack(">5H", head)) % 0xFFFF
+    packet = head + struct.pack(">H4xIHHH2x", checksum, 0xFFFFFFFF, 1067, port, 8 + len(body)) + body
+    return b"\xff" * 6 + HIS + b"\x08\0" + packet
+
+
+async def test_rules_see_a_packet_as_it_will_be_on_the_wire():
+    """He had the host write a checksum over the port, and cut one packet into several, after all rules."""
+
+    def offloaded(frame: bytes, checksum_at: int = 6, cut: int = 0) -> bytes:
+        return struct.pack("<BBHHHH", 1, 5 * bool(cut), 0, cut, 34, checksum_at) + frame  # struct virtio_net_hdr
+
+    def becomes(port: int) -> bytes:
+        balance = -(1067 + 9 + 10 + port) % 0xFFFF
+        return offloaded(datagram(9, struct.pack(">H", balance)), checksum_at=2)
+
+    def request(station: bytes, size: int) -> bytes:
+        return (b"\1\1\6" + bytes(25) + station).ljust(size, b"\0")
+
+    with bridge_with("his", "other") as (his, other):
+        helper = NetworkHelper()
+        try:
+            await load_filters(helper, {**TENANT, "ifb": "his-ifb"})
+        finally:
+            await helper.close()
+        his.setsockopt(263, 15, 1)  # PACKET_VNET_HDR
+        his.bind(("his", 0))
+        other.bind(("other", 0x800))
+        his.send(becomes(68))
+        his.send(becomes(70))
+        assert other.recv(2000)[36:38] == struct.pack(">H", 70)
+        his.send(offloaded(datagram(67, request(HIS, 300) + request(OTHERS, 300)), cut=300))
+        his.send(offloaded(datagram(67, request(HIS, 548))))  # as a boot ROM asks
+        assert [other.recv(2000)[42:] for _ in range(2)] == [request(HIS, 300), request(HIS, 548)]
 
 
 async def test_arp_is_corrected_by_what_its_own_bridge_knows_alone():

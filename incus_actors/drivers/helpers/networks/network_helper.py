@@ -60,6 +60,7 @@ def main() -> None:
                 *(
                     nics.nic_pair,
                     nics.nic_tap,
+                    nics.nic_ifb,
                     nics.nic_add,
                     nics.nic_remove,
                     nics.nic_tune,

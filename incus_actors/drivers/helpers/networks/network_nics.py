@@ -4,8 +4,13 @@ Owns both ends of a pair of interfaces. Part of network_helper.py; must never ch
 carry the mark of that very nic.
 """
 
+from __future__ import annotations
+
+import array
+import errno
 import fcntl
 import os
+import socket
 import struct
 from typing import Any
 
@@ -16,6 +21,8 @@ TC_H_ROOT = 0xFFFFFFFF
 TBF_HANDLE = 0x10000
 TUNSETIFF, TUNSETPERSIST = 0x400454CA, 0x400454CB
 IFF_TAP, IFF_NO_PI, IFF_VNET_HDR = 0x0002, 0x1000, 0x4000
+SIOCETHTOOL, ETHTOOL_GFEATURES, ETHTOOL_SFEATURES = 0x8946, 0x3A, 0x3B
+NETIF_F_SG = 1
 
 
 def make_tap(name: str) -> None:
@@ -23,6 +30,19 @@ def make_tap(name: str) -> None:
     with open("/dev/net/tun", "r+b", buffering=0) as device:  # noqa: PTH123
         fcntl.ioctl(device, TUNSETIFF, struct.pack("16sH22x", name.encode(), IFF_TAP | IFF_NO_PI | IFF_VNET_HDR))
         fcntl.ioctl(device, TUNSETPERSIST, 1)
+
+
+def _no_offload(name: str) -> None:
+    """Have the kernel write checksums and cut packets before an interface gets them. Scattered memory (SG) alone is left to it."""
+
+    def ethtool(*words: int) -> array.array[int]:
+        data = array.array("I", words)
+        with socket.socket(type=socket.SOCK_DGRAM) as kernel:
+            fcntl.ioctl(kernel, SIOCETHTOOL, struct.pack("16sP16x", name.encode(), data.buffer_info()[0]))
+        return data
+
+    features = ethtool(ETHTOOL_GFEATURES, 2, *[0] * 8)  # for each 32: changeable, asked for, active, never changed
+    ethtool(ETHTOOL_SFEATURES, 2, features[2], NETIF_F_SG, features[6], 0)
 
 
 class Nics:
@@ -49,6 +69,28 @@ class Nics:
             self._ip.link("del", index=index)
         make_tap(temporary)
         self._finish_end(self._ip.link_lookup(ifname=temporary)[0], request, parent)
+        return {}
+
+    def nic_ifb(self, request: Request) -> Answer:
+        """Make the intermediate functional block of a nic, unless it is there: what is sent to it comes back as it would be on a wire."""
+        from pyroute2.netlink.exceptions import NetlinkError
+
+        name = request["name"]
+        link = self._links.find(name)
+        if link is None:
+            try:
+                self._ip.link("add", ifname=name, kind="ifb")
+            except NetlinkError as error:
+                if error.code == errno.EOPNOTSUPP:
+                    raise Refused('Nics of restricted projects need the kernel module "ifb"') from None
+                raise
+            link = self._links.need(name)
+        elif link.get_nested("IFLA_LINKINFO", "IFLA_INFO_KIND") != "ifb":  # one without our mark: a kill came before it
+            raise Refused(f'Network interface "{name}" belongs to somebody else')
+        self._ip.link("set", index=link["index"], ifalias=request["mark"])
+        _no_offload(name)
+        _deafen(name)
+        self._ip.link("set", index=link["index"], state="up")
         return {}
 
     def _parent(self, request: Request) -> int:

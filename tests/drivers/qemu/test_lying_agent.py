@@ -201,7 +201,7 @@ async def test_short_messages_keep_nobody_waiting(frame: bytes, closes: bool, tm
         async for _ in link:
             pass
 
-    async with agent_that(websocket(frame * 300 + b"\x88\0"), tmp_path) as agent:
+    async with agent_that(websocket(frame * 300 + b"\x88\2\3\xe8"), tmp_path) as agent:
         link, turns = await agent.websocket("/"), 0
         reading = spawn(to_the_end(), name="reading")
         while not reading.done():

@@ -6,9 +6,6 @@ member reads.
 
 from __future__ import annotations
 
-import asyncio
-import contextlib
-import hmac
 import re
 from functools import partial
 from typing import Any
@@ -16,17 +13,17 @@ from typing import Any
 from aiohttp import WSMsgType, web
 
 from incus_actors import lazy
-from incus_actors.errors import BadRequestError, ForbiddenError, MemberError, NotFoundError
+from incus_actors.errors import BadRequestError, ForbiddenError, MemberError
 from incus_actors.gateway.events.hub import SlowSubscriberError, Subscription
-from incus_actors.gateway.operations import Operation, Scope, member_of
+from incus_actors.gateway.operations import member_of
 from incus_actors.gateway.upgrades import cancelled_when_gone
-from incus_actors.model.caller import Caller
 from incus_actors.rest.context import caller, gateway
 from incus_actors.rest.http import RouteSpec, all_projects, flag, project_of, recursion, sync
 from incus_actors.rest.visitors import VISITORS
 from incus_actors.tasks import spawn
 
 with lazy.imports():
+    from incus_actors.gateway.visible_operations import VisibleOperations
     from incus_actors.gateway.websockets import accept_websocket, keepalive
 
 _SAID_BYTES_MAX = 4096  #: who listens to events has nothing to say
@@ -50,17 +47,7 @@ def routes() -> list[RouteSpec]:
 
 async def list_operations(request: web.Request) -> web.StreamResponse:
     """GET /1.0/operations: a map of lower-case status to URLs, or with recursion to objects; of every member."""
-    requestor = caller(request)
-    projects = requestor.projects if all_projects(request) else frozenset({project_of(request)})
-    if projects is not None and not all(requestor.may_use(project) for project in projects):
-        return sync({})  # as every list of a project that is closed to the caller
-    scope = Scope(projects, strict=requestor.projects is not None)
-    operations = gateway(request).operations
-    objects = operations.local(scope)
-    if requestor.projects is None:
-        objects = [*operations.token_objects(), *objects]
-    if operations.elsewhere is not None:
-        objects += await operations.elsewhere(scope)
+    objects = await _visible(request).all_of(None if all_projects(request) else project_of(request))
     by_status: dict[str, list[Any]] = {}
     for found in objects:
         item = found if recursion(request) else f"/1.0/operations/{found['id']}"
@@ -68,17 +55,8 @@ async def list_operations(request: web.Request) -> web.StreamResponse:
     return sync(by_status)
 
 
-def _local(request: web.Request) -> Operation | None:
-    """Return the local operation of the request. Raises ForbiddenError if it is of a project not the caller's."""
-    operation = gateway(request).operations.get(request.match_info["id"])
-    if operation is not None:
-        _check_project(caller(request), operation)
-    return operation
-
-
-def _check_project(requestor: Caller, operation: Operation) -> None:
-    if requestor.projects is not None and operation.project not in requestor.projects:
-        raise ForbiddenError
+def _visible(request: web.Request) -> VisibleOperations:
+    return VisibleOperations(gateway(request).operations, caller(request))
 
 
 async def _runner(request: web.Request) -> int | None:
@@ -92,24 +70,12 @@ async def _runner(request: web.Request) -> int | None:
 
 async def get_operation(request: web.Request) -> web.StreamResponse:
     """GET /1.0/operations/<id>."""
-    operation = _local(request)
-    if operation is not None:
-        return sync(operation.render())
-    token = gateway(request).operations.rendered(request.match_info["id"])
-    if token is not None and caller(request).projects is None:
-        return sync(token)
-    raise NotFoundError("Operation not found")
+    return sync(_visible(request).get(request.match_info["id"]))
 
 
 async def delete_operation(request: web.Request) -> web.StreamResponse:
     """DELETE /1.0/operations/<id>: cancel, or revoke a token."""
-    here = gateway(request)
-    operation_id = request.match_info["id"]
-    if _local(request) is None and here.operations.rendered(operation_id) is None:
-        raise NotFoundError("Operation not found")
-    if here.operations.get(operation_id) is None and caller(request).projects is not None:
-        raise ForbiddenError
-    await here.operations.cancel(operation_id, by_administrator=caller(request).unlimited)
+    await _visible(request).cancel(request.match_info["id"])
     return sync()
 
 
@@ -126,51 +92,16 @@ def _timeout_of(request: web.Request) -> float | None:
 
 async def wait_operation(request: web.Request) -> web.StreamResponse:
     """GET /1.0/operations/<id>/wait?timeout=<s>: the object when it has ended, or as it is when time is over."""
-    timeout_s = _timeout_of(request)
-    if not caller(request).trusted:
-        return await _wait_by_secret(request, timeout_s)
-    operation = _local(request)
-    if operation is not None:
-        with cancelled_when_gone(request):
-            await operation.wait(timeout_s)
-        return sync(operation.render())
-    token = gateway(request).operations.rendered(request.match_info["id"])
-    if token is not None and caller(request).projects is None:
-        return await _wait_token(request, timeout_s)
-    raise NotFoundError("Operation not found")
-
-
-async def _wait_by_secret(request: web.Request, timeout_s: float | None) -> web.StreamResponse:
-    """For another server that brings an image: it was told a secret with the operation."""
-    operation = gateway(request).operations.get(request.match_info["id"])
-    secret = "" if operation is None else str((operation.metadata or {}).get("secret") or "")
-    given = request.query.get("secret", "")
-    if operation is None or not secret or not given.isascii() or not hmac.compare_digest(secret, given):
-        raise ForbiddenError
+    timeout_s, secret = _timeout_of(request), request.query.get("secret", "")
     with cancelled_when_gone(request):
-        await operation.wait(timeout_s)
-    return sync(operation.render())
-
-
-async def _wait_token(request: web.Request, timeout_s: float | None) -> web.StreamResponse:
-    """A token ends by being used or revoked: then it isn't there any more."""
-    operation_id = request.match_info["id"]
-    token = gateway(request).operations.rendered(operation_id)
-    with cancelled_when_gone(request), contextlib.suppress(TimeoutError):
-        async with asyncio.timeout(timeout_s):
-            while (current := gateway(request).operations.rendered(operation_id)) is not None:
-                token = current
-                await asyncio.sleep(0.5)
-    return sync(token)
+        return sync(await _visible(request).wait(request.match_info["id"], timeout_s, secret))
 
 
 async def connect_socket(request: web.Request) -> web.StreamResponse:
     """GET /1.0/operations/<id>/websocket?secret=: one of the sockets of exec, console and the like."""
     if not caller(request).trusted:
         return await _connect_stranger(request)
-    operation = _local(request)
-    if operation is None:
-        raise NotFoundError("Operation not found")
+    operation = _visible(request).local(request.match_info["id"])
     if operation.sockets is None or operation.final:
         raise BadRequestError(
             "This operation has no websockets" if operation.sockets is None else "Operation has ended"
@@ -194,9 +125,8 @@ async def _connect_stranger(request: web.Request) -> web.StreamResponse:
     operation.sockets.check(secret)
     visitors = request.app[VISITORS]
     if (visit := visitors.of(request.transport)) is not None:
-        visitors.recognise(
-            visit, trusted=True, waits=True
-        )  # it doesn't make room for other strangers in the middle of its work
+        # It doesn't make room for other strangers in the middle of its work
+        visitors.recognise(visit, trusted=True, waits=True)
     return await operation.sockets.serve(request, secret)
 
 

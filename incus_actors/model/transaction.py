@@ -6,6 +6,7 @@ deterministic: time and ids are parameters chosen by the proposer, never made wh
 
 from __future__ import annotations
 
+from collections.abc import Iterable
 from typing import Final, TypeAlias
 
 from msgspec import Struct, msgpack
@@ -61,24 +62,30 @@ def joined(first: Transaction, *others: Transaction) -> Transaction:
     return replace(
         first,
         statements=tuple(statement for part in parts for statement in part.statements),
-        guards=tuple(dict.fromkeys(guard for part in parts for guard in part.guards)),
+        guards=guards_of(parts),
         topics=tuple(dict.fromkeys(topic for part in parts for topic in part.topics)),
         frees=any(part.frees for part in parts),
     )
 
 
-def portions(whole: Transaction, size_bytes: int = 256 << 10) -> list[Transaction]:
-    """Return transactions, one at least, that do the same one after the other, each under all guards and small enough for an entry of the log.
-    What the first have done stays when a later one fails."""
-    parts, size = [list[Statement]()], 0
-    for statement in whole.statements:
-        own = len(msgpack.encode(statement))
-        if parts[-1] and size + own > size_bytes:
-            parts.append([])
+def portions(parts: Iterable[Transaction], size_bytes: int = 256 << 10) -> list[Transaction]:
+    """Return any number of transactions as few that are small enough for an entry of the log. None is cut: what stays when a later portion fails
+    is whole."""
+    groups: list[list[Transaction]] = []
+    size = 0
+    for part in parts:
+        own = len(msgpack.encode(part.statements))
+        if not groups or size + own > size_bytes:
+            groups.append([])
             size = 0
-        parts[-1].append(statement)
+        groups[-1].append(part)
         size += own
-    return [replace(whole, statements=tuple(part)) for part in parts]
+    return [joined(*group) for group in groups]
+
+
+def guards_of(parts: Iterable[Transaction]) -> tuple[Guard, ...]:
+    """Return the guards of them all, each once."""
+    return tuple(dict.fromkeys(guard for part in parts for guard in part.guards))
 
 
 class Outcome(Struct, frozen=True):

@@ -7,7 +7,7 @@ from __future__ import annotations
 
 import contextlib
 import logging
-from collections.abc import Awaitable, Callable
+from collections.abc import Awaitable, Callable, Sequence
 
 from msgspec import Struct
 from msgspec.structs import replace
@@ -19,7 +19,7 @@ from incus_actors.actors.instances.moves import MovePlans, leave_behind
 from incus_actors.actors.instances.recovery import Beginnings
 from incus_actors.actors.instances.snapshot_plans import NAME, SnapshotPlans, ask_instance
 from incus_actors.actors.plans.kinds import Kind, Step, Work
-from incus_actors.actors.plans.plans import Plans
+from incus_actors.actors.plans.plans import Plans, last_portion
 from incus_actors.actors.runtime.ref import ActorRef
 from incus_actors.actors.runtime.system import ActorSystem
 from incus_actors.actors.storage.messages import CheckPool, CreateVolume, DeleteVolume, RenameVolume
@@ -30,7 +30,7 @@ from incus_actors.drivers.storage import backup_files
 from incus_actors.drivers.storage.pool_threads import on_pool
 from incus_actors.drivers.storage.specs import VolumeSpec
 from incus_actors.errors import BadRequestError, NotFoundError
-from incus_actors.model.transaction import Transaction, joined, portions
+from incus_actors.model.transaction import Transaction, joined
 from incus_actors.state.queries import plans as plan_queries
 from incus_actors.state.queries import volumes as volume_queries
 from incus_actors.state.queries.instances import InstanceRecord
@@ -43,9 +43,9 @@ WORK_S = 3600.0  #: the longest that unpacking or removing a volume may take
 _ANY_ROOT = {"type": "disk", "path": "/", "pool": "?"}
 
 
-#: Brings the contents into the root volume of a new instance, whose rows are there; it may leave a half behind. What it returns
-#: is committed when all is done.
-Fill = Callable[[InstanceRecord, VolumeSpec], Awaitable[Transaction | None]]
+#: Brings the contents into the root volume of a new instance, whose rows are there; it may leave a half behind. What it returns,
+#: the rows of each snapshot, is committed when all is done.
+Fill = Callable[[InstanceRecord, VolumeSpec], Awaitable[Sequence[Transaction] | None]]
 
 
 class Contents(Struct, frozen=True):
@@ -95,9 +95,7 @@ class InstancePlans:
             with self._host.pins.hold(contents.image.fingerprint):
                 await self._storage.ask(CreateVolume(volume, contents.image, contents.progress), deadline_s=WORK_S)
         elif (rows := await contents(record, volume)) is not None:
-            *first, change = portions(rows)  # of any number of snapshots: they go with the instance if it is undone
-            for portion in first:
-                await self._host.commit(portion)
+            change = await last_portion(self._host, work.plan, rows)
         await self._host.driver.prepare(self._host.spec(record))
         work.result = volume
         return change

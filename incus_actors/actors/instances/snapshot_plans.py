@@ -16,6 +16,7 @@ from msgspec.structs import replace
 from incus_actors.actors.host import INSTANCES_PATH, STORAGE_PATH, Host, check_free, check_usable
 from incus_actors.actors.instances.messages import ActorFor, AwaitStop, Resume, Settle, Stop
 from incus_actors.actors.plans.kinds import Kind, Step, Work
+from incus_actors.actors.plans.plans import last_portion
 from incus_actors.actors.runtime.ref import AskError
 from incus_actors.actors.runtime.system import ActorSystem
 from incus_actors.actors.storage.attached_snapshots import VOLUMES, AttachedSteps
@@ -63,10 +64,10 @@ EXCLUSIVE: Final = {
 
 
 class Refresh(Struct, frozen=True):
-    """What an instance becomes: `bring` brings the files, `rows` returns what is written down of the new snapshots."""
+    """What an instance becomes: `bring` brings the files, `rows` returns what is written down of each new snapshot."""
 
     bring: Bring
-    rows: Callable[[InstanceRecord], Transaction]
+    rows: Callable[[InstanceRecord], list[Transaction]]
 
 
 def check_no_plan(host: Host, instance_id: int) -> None:
@@ -227,10 +228,10 @@ class SnapshotPlans:
         if self._runs(record):
             raise BadRequestError("Failed getting exclusive access to target instance: Instance is running")
         await self._ask(RefreshVolume(self._host.volume_of(record), added(work), wish.bring))
-        return wish.rows(record)
+        return await last_portion(self._host, work.plan, wish.rows(record))
 
     async def _undo_refresh(self, work: Work) -> None:
-        """A snapshot with a row is not its own: somebody has taken that name just before it began."""
+        """A snapshot with a row stays: it has come whole, or somebody has taken that name just before this began."""
         record = self._host.record(work.subject_id)
         others = {one.name for one in queries.snapshots(self._host.database(), [record.id]).get(record.id, [])}
         await self._ask(UndoRefresh(self._host.volume_of(record), [name for name in added(work) if name not in others]))

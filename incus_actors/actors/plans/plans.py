@@ -7,7 +7,7 @@ a claim on after its `with` block: what nobody runs is undone.
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Callable, Iterable, Iterator, Mapping
 from contextlib import contextmanager, suppress
 from typing import Any, Final
 from uuid import uuid4
@@ -19,7 +19,7 @@ from incus_actors.actors.host import Host
 from incus_actors.actors.plans.messages import PLANS_PATH, Cancel, Finish, Look, Run
 from incus_actors.actors.runtime.system import ActorSystem
 from incus_actors.errors import ApiError, BadRequestError, ConflictError, MemberError
-from incus_actors.model.transaction import NOTHING, Guard, Outcome, Transaction
+from incus_actors.model.transaction import NOTHING, Guard, Outcome, Transaction, portions
 from incus_actors.state.queries import plans as queries
 from incus_actors.state.queries.plans import PlanRow
 from incus_actors.state.transactions import plans as transactions
@@ -193,3 +193,12 @@ class Plans:
             return False
         await self._system.ref(PLANS_PATH).ask(Finish(row.id), deadline_s=WORK_S)
         return True
+
+
+async def last_portion(host: Host, plan: PlanRow, parts: Iterable[Transaction]) -> Transaction:
+    """For a step that has more to write down than an entry of the log may take: commit all but the last portion, and return that. None comes
+    late, when the plan is being undone already. Raises ApiError."""
+    *first, last = portions(parts) or [NOTHING]
+    for portion in first:
+        await host.commit(transactions.move(plan, plan, portion) if plan.id else portion)
+    return last

@@ -14,7 +14,7 @@ from msgspec.structs import replace
 from incus_actors.actors.host import STORAGE_PATH, Host
 from incus_actors.actors.instances.disks import spec_of
 from incus_actors.actors.plans.kinds import Kind, Step, Work
-from incus_actors.actors.plans.plans import Plans
+from incus_actors.actors.plans.plans import Plans, last_portion
 from incus_actors.actors.runtime.system import ActorSystem
 from incus_actors.actors.storage.messages import (
     Bring,
@@ -49,10 +49,10 @@ Fill = Callable[[], Awaitable[None]]
 
 
 class Refresh(Struct, frozen=True):
-    """What a volume becomes: `bring` brings the files, `rows` is what is written down of the new snapshots."""
+    """What a volume becomes: `bring` brings the files, `rows` is what is written down of each new snapshot."""
 
     bring: Bring
-    rows: Transaction
+    rows: list[Transaction]
 
 
 async def finish_leftovers(host: Host, plans: Plans, project_id: int, name: str) -> None:
@@ -147,10 +147,10 @@ class VolumePlans:
         _, volume = self._volume(work)
         message = RefreshVolume(volume, added(work), wish.bring)
         await self._system.ref(STORAGE_PATH).ask(message, deadline_s=DAY_S)
-        return wish.rows
+        return await last_portion(self._host, work.plan, wish.rows)
 
     async def _undo_refresh(self, work: Work) -> None:
-        """A snapshot with a row is not its own: somebody has taken that name just before it began."""
+        """A snapshot with a row stays: it has come whole, or somebody has taken that name just before this began."""
         row, volume = self._volume(work)
         others = {one.name for one in queries.snapshots(self._host.database(), [row.id]).get(row.id, [])}
         await self._ask(UndoRefresh(volume, [name for name in added(work) if name not in others]))

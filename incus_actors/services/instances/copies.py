@@ -23,7 +23,7 @@ from incus_actors.drivers.templates import mark
 from incus_actors.errors import MemberError
 from incus_actors.model.architectures import number_of
 from incus_actors.model.caller import Caller
-from incus_actors.model.transaction import Transaction, joined
+from incus_actors.model.transaction import Transaction, guards_of
 from incus_actors.services.instances.create import CheckedRequest, InstanceCreator
 from incus_actors.services.instances.origins import Origin
 from incus_actors.services.instances.sources import CopySource, find_source
@@ -58,9 +58,9 @@ class InstanceCopyService:
         """Make the copy that was checked. Raises what the operation shows as its error."""
         source = find_source(self._host.database(), checked.project, checked.post, caller)
 
-        async def fill(record: InstanceRecord, volume: VolumeSpec) -> Transaction:
+        async def fill(record: InstanceRecord, volume: VolumeSpec) -> list[Transaction]:
             rows = taken_over(self._host, record, source.snapshots)
-            self._host.check(rows.guards)
+            self._host.check(guards_of(rows))
             self._check_whole(source)
             await self._fill(volume, source, report)
             self._check_whole(source)
@@ -112,10 +112,10 @@ class InstanceCopyService:
 
 def taken_over(
     host: Host, record: InstanceRecord, rows: Sequence[InstanceSnapshotRow | NewInstanceSnapshot]
-) -> Transaction:
+) -> list[Transaction]:
     """Return the rows of the copy's snapshots; they keep their time, but not the identity of the original."""
     planned = plan_queries.there(host.database())
-    parts = [
+    return [
         transactions.insert(
             record.id,
             NewInstanceSnapshot(
@@ -134,7 +134,6 @@ def taken_over(
         )
         for row in rows
     ]
-    return joined(Transaction((), topics=transactions.TOPICS), *parts)
 
 
 def _in_pool(row: InstanceSnapshotRow | NewInstanceSnapshot, record: InstanceRecord) -> dict[str, dict[str, str]]:

@@ -30,7 +30,7 @@ from incus_actors.model.architectures import native, number_of
 from incus_actors.model.caller import Caller
 from incus_actors.model.instances import InstancePost, InstancesPost
 from incus_actors.model.migration import Header, OfferedSnapshot
-from incus_actors.model.transaction import Transaction
+from incus_actors.model.transaction import Transaction, guards_of
 from incus_actors.services.instances.backups.backup_index import snapshot_of
 from incus_actors.services.instances.backups.backups import InstanceBackupService
 from incus_actors.services.instances.backups.imports import bases_of, kept_volatile
@@ -144,7 +144,7 @@ class InstanceMigrationService:
         counted = counter(post.name, report)
 
         async def receive(arrival: Arrival) -> None:
-            async def fill(record: InstanceRecord, volume: VolumeSpec) -> Transaction:
+            async def fill(record: InstanceRecord, volume: VolumeSpec) -> list[Transaction]:
                 return await self._fill(arrival, record, volume, origin, alone=post.source.instance_only)
 
             await self._creator.make(checked, origin, fill, report, caller)
@@ -156,12 +156,12 @@ class InstanceMigrationService:
 
     async def _fill(
         self, arrival: Arrival, record: InstanceRecord, volume: VolumeSpec, origin: Origin, *, alone: bool
-    ) -> Transaction:
+    ) -> list[Transaction]:
         if record.type == "virtual-machine" and not arrival.offer.ours:
             raise NotImplementedHereError("Virtual machines can't be copied from a real Incus yet", remedy="import it")
         index = await arrival.agree(volume.pool.driver, "filesystem", alone=alone)
         rows = taken_over(self._host, record, await self._snapshots_in(record, index, arrival))
-        self._host.check(rows.guards)
+        self._host.check(guards_of(rows))
         await arrival.fill(volume, lambda path: note_ids(path, index))
         path = await self._system.ref(STORAGE_PATH).ask(ActivateVolume(volume), deadline_s=60)
         if origin.trigger:

@@ -20,6 +20,7 @@ from incus_actors.drivers.base import RunStatus
 from incus_actors.errors import BadRequestError, MemberError, NotFoundError
 from incus_actors.model.caller import Caller
 from incus_actors.model.instances import InstancesPost
+from incus_actors.model.transaction import guards_of
 from incus_actors.services.instances.copies import taken_over
 from incus_actors.services.instances.snapshots import InstanceSnapshotService
 from incus_actors.services.instances.sources import find_source
@@ -85,7 +86,7 @@ class InstanceRefreshService:
         self._host.check(here.guards, {"moved": NotFoundError("Instance not found")})  # its source may have taken long
         self.check(target)
         gone, new = ([], []) if snapshots is None else differences(self._snapshots.rows(target), snapshots)
-        self._host.check(taken_over(self._host, target, new).guards)
+        self._host.check(guards_of(taken_over(self._host, target, new)))
         replaced = {one.name for one in new}
         await self._drop(target, (one for one in gone if one.name in replaced))
         details = {SNAPSHOTS: "/".join(one.name for one in new)}

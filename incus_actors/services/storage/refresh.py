@@ -17,7 +17,7 @@ from incus_actors.actors.storage.plans import SNAPSHOTS, Refresh
 from incus_actors.drivers import rsync
 from incus_actors.drivers.rsync import Wire
 from incus_actors.errors import MemberError, NotFoundError
-from incus_actors.model.transaction import Transaction, joined
+from incus_actors.model.transaction import guards_of
 from incus_actors.services.storage.snapshots import VolumeSnapshotService
 from incus_actors.services.storage.streams import VolumeFetcher
 from incus_actors.services.storage.volume_tools import NOT_FOUND, VolumeTools
@@ -202,8 +202,7 @@ class VolumeRefreshService:
         rows = tools.new_snapshots(
             row, (NewSnapshot(one.name, one.description, one.created_at, one.expires_at, one.config) for one in new)
         )
-        together = joined(Transaction((), topics=transactions.TOPICS), *rows)
-        tools.host.check(together.guards)
+        tools.host.check(guards_of(rows))
         replaced = {one.name for one in new}
         for one in gone:
             if one.name in replaced:
@@ -211,7 +210,7 @@ class VolumeRefreshService:
         with tools.plans.new("volume.refresh", row.id, {SNAPSHOTS: "/".join(one.name for one in new)}) as plan:
             here = transactions.still_here(row.id, tools.host.member_id())
             await tools.commit(plan.in_(here, volume_snapshots_alone(row.id)))
-            await tools.plans.run(plan, Refresh(bring, together))
+            await tools.plans.run(plan, Refresh(bring, rows))
         for one in gone:
             if one.name not in replaced:
                 await self._snapshots.delete_row(row, one)

@@ -27,7 +27,7 @@ from incus_actors.errors import BadRequestError, ConflictError, MemberError, Not
 from incus_actors.identity import Identity
 from incus_actors.model import config_keys
 from incus_actors.model.caller import Caller
-from incus_actors.model.transaction import Outcome, Transaction
+from incus_actors.model.transaction import Outcome, Transaction, guards_of, portions
 from incus_actors.services.projects import guard as project_guard
 from incus_actors.state.queries import plans as plan_queries
 from incus_actors.state.queries import projects
@@ -283,10 +283,10 @@ class VolumeTools:
         """Have `bring` fill a new volume of this member, and write down which snapshots came with it. Raises ForbiddenError, before
         anything comes, if its project has none; MemberError if they have too much to them; what `bring` and `commit` raise."""
         rows = self.new_snapshots(row, snapshots)
-        self.host.check(dict.fromkeys(guard for one in rows for guard in one.guards))
+        self.host.check(guards_of(rows))
         await bring()
-        for one in rows:
-            await self.commit(one)
+        for portion in portions(rows):
+            await self.commit(portion)
 
     def new_snapshots(self, row: VolumeRow, snapshots: Iterable[NewSnapshot]) -> list[Transaction]:
         """Return what writes down the snapshots that come to a volume of this member. Raises MemberError if one has too much to it."""

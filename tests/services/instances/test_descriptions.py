@@ -80,7 +80,7 @@ async def test_no_backup_is_made_that_could_not_be_imported(tmp_path, monkeypatc
 
 @pytest.mark.skipif(os.geteuid() != 0, reason="unpacks images with owners: run as root")
 async def test_snapshots_may_say_more_than_one_entry_of_the_log_takes(tmp_path):
-    """Such an instance was exported well, and could be neither imported nor copied."""
+    """Such an instance was exported well, and could be neither imported nor copied, and no copy be refreshed."""
     long = "x" * 350_000
     async with machines(tmp_path) as (machine,):
         await machine.create("c1", source=InstanceSource(type="none"), config={"user.long": long})
@@ -90,6 +90,12 @@ async def test_snapshots_may_say_more_than_one_entry_of_the_log_takes(tmp_path):
         await machine.instances.copies.copy(machine.instances.creator.check("default", post), ignore)
         copied = machine.instances.snapshots.all_of("default", "c2")
         assert [(one.name, one.config["user.long"]) for one in copied] == [(name, long) for name in "stu"]
+
+        await machine.create("c3", source=InstanceSource(type="none"))
+        target = machine.instances.life.record("default", "c3")
+        await machine.instances.refreshes.from_copy("default", target, post, ignore)
+        refreshed = machine.instances.snapshots.all_of("default", "c3")
+        assert [(one.name, one.config["user.long"]) for one in refreshed] == [(name, long) for name in "stu"]
 
 
 async def test_few_wait_for_their_turn(monkeypatch):

@@ -357,3 +357,26 @@ async def test_a_refresh_that_fails_keeps_a_snapshot_that_has_taken_one_of_its_n
         await machine.volumes.copies.refresh("other", "default", post, ignore)
     assert machine.volumes.snapshots.names(at("v2", "other")) == ["s1", "s2", "s3"]
     assert files(machine, "other/custom-snapshots/default_v2") == ["s1", "s2", "s3"]
+
+
+async def test_snapshots_may_say_more_than_one_entry_of_the_log_takes(machine):
+    """A refresh that is refused in the middle of their rows keeps those that are whole, and the next one brings the others."""
+    cases = machine.volumes
+    await cases.life.create("local", "default", VolumesPost(name="long", config={"user.long": "x" * 350_000}))
+    for name in "stu":
+        await cases.snapshots.create(at("long"), SnapshotsPost(name=name))
+    source = VolumeSource(name="long", type="copy", pool="local", refresh=True)
+    for name in ("refreshed", "refused"):
+        await cases.life.create("local", "default", VolumesPost(name=name))
+    for name in ("copied", "refreshed"):
+        await cases.copies.copy_or_refresh("local", "default", VolumesPost(name=name, source=source), ignore)
+        assert cases.snapshots.names(at(name)) == ["s", "t", "u"]
+
+    post = VolumesPost(name="refused", source=source)
+    await machine.execute("UPDATE projects_usage SET room = bytes + 200000")
+    with pytest.raises(MemberError, match="Reached maximum"):
+        await cases.copies.refresh("local", "default", post, ignore)
+    assert cases.snapshots.names(at("refused")) == files(machine, "local/custom-snapshots/default_refused") == ["s"]
+    await machine.execute("UPDATE projects_usage SET room = NULL")
+    await cases.copies.refresh("local", "default", post, ignore)
+    assert cases.snapshots.names(at("refused")) == ["s", "t", "u"]

@@ -30,7 +30,7 @@ from incus_actors.errors import ApiError, BadRequestError, ForbiddenError, NotFo
 from incus_actors.model.architectures import number_of
 from incus_actors.model.caller import Caller
 from incus_actors.model.instances import InstanceSource, InstancesPost
-from incus_actors.model.transaction import Transaction, joined, portions
+from incus_actors.model.transaction import Transaction, guards_of, portions
 from incus_actors.services.instances.backups.backup_index import (
     OTHER_INDEX,
     InstanceIndex,
@@ -193,14 +193,12 @@ class InstanceImportService:
         trees = [driver.snapshot_path(volume, snapshot.name) for snapshot in index.snapshots]
         await on_pool(_write_notes, driver.volume_path(volume), trees, index)
         instance_id = await self._creator.adopt(checked, origin, caller)
-        if index.snapshots:
-            for portion in portions(self._snapshot_rows(instance_id, index)):
-                await host.commit(portion)
+        for portion in portions(self._snapshot_rows(instance_id, index)):
+            await host.commit(portion)
 
-    def _snapshot_rows(self, instance_id: int, index: InstanceIndex) -> Transaction:
+    def _snapshot_rows(self, instance_id: int, index: InstanceIndex) -> list[Transaction]:
         planned = plan_queries.there(self._host.database())
-        rows = (transactions.insert(instance_id, one, planned=planned) for one in index.snapshots)
-        return joined(Transaction((), topics=transactions.TOPICS), *rows)
+        return [transactions.insert(instance_id, one, planned=planned) for one in index.snapshots]
 
     def _checked(
         self, project: str, name: str, pool: str, index: InstanceIndex, target: str = "", *, type_: str = ""
@@ -267,10 +265,10 @@ class InstanceImportService:
 
     async def _fill(
         self, archive: Archive | ArrivingArchive, index: InstanceIndex, record: InstanceRecord, volume: VolumeSpec
-    ) -> Transaction:
+    ) -> list[Transaction]:
         """Bring the files with those of the snapshots; return what is known of these."""
         rows = self._snapshot_rows(record.id, index)
-        self._host.check(rows.guards)
+        self._host.check(guards_of(rows))
         form = index.backend if index.optimized else BACKUP
         message = ReceiveVolume(volume, form, _items(archive, index))
         await self._system.ref(STORAGE_PATH).ask(message, deadline_s=RECEIVE_S)

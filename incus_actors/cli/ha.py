@@ -17,7 +17,7 @@ from rich.table import Table
 from incus_actors.cli.asking import ask_bool
 from incus_actors.cli.inspect import fetch, print_whole
 from incus_actors.cli.output import printable
-from incus_actors.domain.leases.leases import LOST_FROM, LOST_SINCE, LOST_UNTIL
+from incus_actors.domain.leases.leases import LOST_FILES, LOST_FROM, LOST_SINCE, LOST_UNTIL
 
 WORK_S = 600.0
 _REMEDY = '"incus config set NAME user.actors.ha=auto" asks for it'
@@ -148,14 +148,18 @@ _of = click.option("--project", default="", help="If instances of several projec
 @_of
 def files(volume: str, member: str, project: str) -> None:
     """List the files of VOLUME that nobody else had, the newest first."""
-    rows: list[dict[str, Any]] = fetch(
-        f"/internal/ha/lost/{_volume(volume, member, project)['id']}/files", timeout_s=WORK_S
-    )
+    found = _volume(volume, member, project)
+    rows: list[dict[str, Any]] = fetch(f"/internal/ha/lost/{found['id']}/files", timeout_s=WORK_S)
     for row in rows:
         moment = time.strftime("%Y-%m-%d %H:%M:%S", time.gmtime(row["changed_s"]))
         click.echo(f"{moment}  {row['size']:>12}  {_printable(row['path'])}")
     if not rows:
         click.echo("No file was written: only permissions or times have changed, or something was deleted")
+    if len(rows) >= LOST_FILES:
+        click.echo(
+            f"The list is cut: these are the first {len(rows)} files that were found, and others may be newer."
+            f" To see all, attach the volume (storage pool {found['pool']} on {found['member']}) to an instance."
+        )
 
 
 @lost.command()

@@ -135,3 +135,11 @@ def test_a_tenant_does_not_spoil_the_list_of_lost_volumes(monkeypatch: pytest.Mo
     )
     run(monkeypatch, [LOST, his], "lost", "delete", LOST["name"], "--project", "default")
     assert asked[1:] == [f"DELETE {PLACE}"]
+
+
+@pytest.mark.parametrize(("count", "cut"), [(999, False), (1000, True)])
+def test_a_list_of_lost_files_says_that_it_is_cut(monkeypatch: pytest.MonkeyPatch, count: int, cut: bool) -> None:
+    monkeypatch.setattr(command, "_volume", lambda *_: LOST)
+    shown = run(monkeypatch, [{"path": "a\nb", "size": 1, "changed_s": 0}] * count, "lost", "files", "v").output
+    assert shown.count(" a?b\n") == count
+    assert shown.splitlines()[-1].startswith("The list is cut") == cut

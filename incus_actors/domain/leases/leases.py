@@ -34,6 +34,7 @@ LOST_SINCE: Final = "user.actors.lost_since"
 LOST: Final = f"{HIDDEN_PREFIX}lost"
 #: The id of that instance's project, if it has its volumes in "default"
 LOST_IN: Final = f"{HIDDEN_PREFIX}lost_in"
+LOST_FILES: Final = 1000  #: so many of its files are listed; who wants more looks into the volume
 
 LEASE_MS: Final = 3000
 RATE: Final = 1.01  #: two machines' clocks run equally fast within 1 % (docs/ha.md, assumption A1)

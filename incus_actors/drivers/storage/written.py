@@ -1,6 +1,6 @@
 """Which files of a volume have changed since a moment.
 
-Owns the question to `find`, which follows no links and leaves the file system alone; what tenants call their files is only passed on. Called
+Owns the question to `find`, which follows no links; what tenants call their files is only passed on. Called
 by services/protection/lost.py. Must never hold the event loop up, however many files there are.
 """
 
@@ -31,7 +31,8 @@ async def written_since(volume: Path, since_s: float, most: int) -> list[Written
     found: list[Written] = []
     rest = b""
     newer = ("!", "-type", "d", "-newerct", f"@{since_s:.9f}")
-    command = ("find", str(volume), "-xdev", *newer, "-printf", _FORMAT)
+    # Without -xdev: to `find` a subvolume of btrfs that the instance has made is another file system
+    command = ("find", str(volume), *newer, "-printf", _FORMAT)
     async with contextlib.aclosing(commands.output_of(*command, within=commands.Within(reads=(volume,)))) as chunks:
         async for chunk in chunks:
             *lines, rest = (rest + chunk).split(b"\0")

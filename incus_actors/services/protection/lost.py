@@ -16,7 +16,7 @@ from incus_actors.actors.instances.disks import spec_of
 from incus_actors.actors.runtime.system import ActorSystem
 from incus_actors.actors.storage.messages import ActivateVolume, CopyVolume
 from incus_actors.domain import instances as rules
-from incus_actors.domain.leases.leases import LOST, LOST_FROM, LOST_SINCE, LOST_UNTIL
+from incus_actors.domain.leases.leases import LOST, LOST_FILES, LOST_FROM, LOST_SINCE, LOST_UNTIL
 from incus_actors.domain.members import parse_rfc3339_ns
 from incus_actors.drivers.storage.backup_trees import check_tree
 from incus_actors.drivers.storage.pool_threads import on_pool
@@ -38,7 +38,6 @@ from incus_actors.state.queries.instances import InstanceRecord
 from incus_actors.state.queries.volumes import VolumeRow
 
 WORK_S: Final = 24 * 3600.0
-SHOWN: Final = 1000  #: files of one volume; who wants more looks into the volume
 
 
 class LostVolume(Struct, frozen=True):
@@ -86,14 +85,14 @@ class LostVolumes:
         raise NotFoundError("There is no such lost volume")
 
     async def files(self, volume_id: int) -> list[Written]:
-        """Return what was written there and nobody else had, the newest first: at most SHOWN files. Raises ApiError."""
+        """Return what was written there and nobody else had, the newest first: the first LOST_FILES that are found. Raises ApiError."""
         row = self._row(volume_id)
         path = await self._system.ref(STORAGE_PATH).ask(ActivateVolume(spec_of(self._host, row)), deadline_s=60)
         try:
             since_s = parse_rfc3339_ns(row.config.get(LOST_SINCE, "")) / 1e9
         except ValueError:  # nobody knows, or its owner has written something else there
             since_s = 0.0
-        return await written_since(path, since_s, SHOWN)
+        return await written_since(path, since_s, LOST_FILES)
 
     async def restore(self, volume_id: int, name: str, caller: Caller | None = None) -> str:
         """Make a stopped instance of it, configured like the one that wrote it, if that is still there; return its name. The volume stays.

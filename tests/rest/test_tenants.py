@@ -108,6 +108,7 @@ async def test_nobody_learns_what_others_call_their_things(tmp_path):
             "INSERT INTO storage_pools_config (storage_pool_id, key, value) VALUES (9, 'user.a', 'secret')",
             "INSERT INTO networks (id, project_id, name, state) VALUES (9, 1, 'x', 1)",
             "INSERT INTO networks_config (network_id, key, value) VALUES (9, 'user.a', 'secret')",
+            "INSERT INTO networks_forwards (network_id, listen_address) VALUES (9, '192.0.2.77')",
             "INSERT INTO profiles (id, name, project_id) VALUES (9, 'x', 1)",
             "INSERT INTO profiles_devices (id, profile_id, name, type) VALUES (9, 9, 'eth0', 1)",
             "INSERT INTO profiles_devices_config (profile_device_id, key, value) VALUES (9, 'network', 'x')",
@@ -125,7 +126,7 @@ async def test_nobody_learns_what_others_call_their_things(tmp_path):
                 for who in seen:
                     for query in ({"project": "theirs", "recursion": "1"}, {"all-projects": "1", "recursion": "1"}):
                         answer = await calls.run(Call(name, dict.fromkeys(parameters, "x"), query), who, None)
-                        found = b"secret" in (answer.body or b"")
+                        found = any(word in (answer.body or b"") for word in (b"secret", b"192.0.2.77"))
                         assert not (found and who is TENANT), f"{name} {query}: {answer.body}"
                         seen[who] += found
         assert seen[administrator] >= 5  # there was something to find

@@ -113,13 +113,14 @@ class NetworkLeases:
             _log.info("member %d doesn't tell the leases of network %s: %s", member_id, name, error)
             return []
 
-    async def allocations(self, projects: Iterable[str] | None) -> list[NetworkAllocation]:
-        """Return the addresses of networks and instances of some projects, or of all (None). Raises NotFoundError."""
+    async def allocations(self, projects: Iterable[str] | None, *, forwards: bool = True) -> list[NetworkAllocation]:
+        """Return the addresses of networks and instances of some projects, or of all (None). `forwards`: theirs too, which only administrators
+        may list. Raises NotFoundError."""
         if projects is None:
-            return await self._allocations(None)
-        return [entry for project in sorted(projects) for entry in await self._allocations(project)]
+            return await self._allocations(None, forwards)
+        return [entry for project in sorted(projects) for entry in await self._allocations(project, forwards)]
 
-    async def _allocations(self, project: str | None) -> list[NetworkAllocation]:
+    async def _allocations(self, project: str | None, forwards: bool) -> list[NetworkAllocation]:
         owner = None if project is None else self._networks.owner(project)
         found, asking = [], {} if project is None else config_of(self._database, project)
         for row in queries.networks(self._database, owner.id if owner else None):
@@ -143,7 +144,7 @@ class NetworkLeases:
                     type="network-forward",
                     nat=False,
                 )
-                for one in forward_queries.forwards(self._database, row.id)
+                for one in (forward_queries.forwards(self._database, row.id) if forwards else ())
             ]
             if row.type == "bridge":
                 found += await self._allocated(row, project)

@@ -165,6 +165,7 @@ class MovePlans:
             host.now(),
             without_snapshots=options.instance_only,
             leased=leases.there(host.database()),
+            only_pool=options.change is None,
         )
         if (to.project_id, to.name, work.details[POOL]) != (record.project_id, record.name, volume.pool.name):
             switch = joined(leave_behind(host, record), switch)

@@ -65,24 +65,28 @@ def switch(
     *,
     without_snapshots: bool = False,
     leased: bool = False,
+    only_pool: bool = False,
 ) -> Transaction:
     """Return the change from the old place on `node_id` to the new one; what is left at the old one is a plan of its member.
 
     `leased`: the database has leases, and counts what projects have: that is no reason to refuse a move within one, at whose end all data has
-    been sent. Conflicts: "moved", "placement", ARRIVAL, NO_SNAPSHOTS; a taken name is a UNIQUE error.
+    been sent. `only_pool`: nor for `change`, which only names the new pool; at most it copies a profile's root disk, once, and profiles
+    times instances have their own bound. Conflicts: "moved", "placement", ARRIVAL, NO_SNAPSHOTS; a taken name is a UNIQUE error.
     """
     plan_id, claim = to.arrival
     key: tuple[Value, ...] = (instance_id,)
     gone = Statement("DELETE FROM instances_snapshots WHERE instance_id = ?", key)
+    settings = () if change is None else replace_settings(instance_id, change)
     moved = [
         *((gone,) if without_snapshots else ()),
         *(leases.leave(instance_id, node_id) if leased else ()),
         *_rows_of_files(instance_id, old_volume_id, to),
         Statement("DELETE FROM plans WHERE id = ?", (plan_id,)),
+        *(settings if only_pool else ()),
     ]
     statements = (
         *(never_refused("(SELECT project_id FROM instances WHERE id = ?)", key, moved) if leased else moved),
-        *(replace_settings(instance_id, change) if change is not None else ()),
+        *(() if only_pool else settings),
     )
     guards = [
         here(instance_id, node_id),

@@ -417,3 +417,17 @@ async def test_a_snapshot_that_expires_is_left_to_the_member_that_has_it_by_then
         await expire()
     assert plan_queries.plans(first.database) == []
     await second.instances.life.delete("default", "c1")
+
+
+async def test_a_project_that_has_too_much_in_the_database_changes_pools_and_nothing_else(tmp_path):
+    async with machines(tmp_path) as (machine,):
+        await machine.add_pool("fast")
+        await machine.create("c1", source=InstanceSource(type="none"), config={"user.a": "x" * 1000})
+        await machine.execute("UPDATE projects_usage SET room = 100")
+        async with served(machine) as api:
+            move = {"name": "c1", "migration": True, "pool": "fast"}
+            _, operation = await api("POST", ONE, {**move, "Config": {"user.b": "more"}})
+            assert operation["err"].startswith("Reached maximum")
+            status, operation = await api("POST", ONE, move)
+            assert status == 200, operation
+        assert machine.instances.life.record("default", "c1").devices["root"]["pool"] == "fast"

@@ -13,6 +13,7 @@ from pathlib import Path
 from msgspec import Struct
 
 _PROC = Path("/proc")
+_PF_EXITING = 0x4
 _TICKS_PER_S = os.sysconf("SC_CLK_TCK")
 
 
@@ -41,6 +42,7 @@ class ProcessStat(Struct, frozen=True):
     start_ticks: int
     cpu_ns: int
     rss_bytes: int
+    exiting: bool = False  #: it runs nothing any more, though it may not be a zombie yet
 
 
 def read_small(path: Path | str) -> str:
@@ -63,7 +65,8 @@ def stat_of(pid: int) -> ProcessStat | None:
         return None
     fields = text[text.rindex(")") + 2 :].split()
     cpu_ns = (int(fields[11]) + int(fields[12])) * 1_000_000_000 // _TICKS_PER_S
-    return ProcessStat(fields[0], int(fields[1]), int(fields[19]), cpu_ns, int(fields[21]) * os.sysconf("SC_PAGESIZE"))
+    rss_bytes, exiting = int(fields[21]) * os.sysconf("SC_PAGESIZE"), bool(int(fields[6]) & _PF_EXITING)
+    return ProcessStat(fields[0], int(fields[1]), int(fields[19]), cpu_ns, rss_bytes, exiting)
 
 
 def identity_of(pid: int) -> ProcessIdentity | None:

@@ -201,7 +201,12 @@ class LxcDriver:
 
     async def freeze(self, spec: InstanceSpec) -> None:
         """Suspend every process inside. Raises InstanceBusyError if it doesn't run."""
-        await self._host.set_frozen(self._require(spec), True)
+        await change_running(partial(self._living, spec), self._freeze)
+        self._require(spec)
+
+    async def _freeze(self, running: RunningContainer) -> None:
+        await self._host.set_frozen(running, True)
+        await running.await_end_if_begun()  # what a reboot has emptied freezes, too
 
     async def unfreeze(self, spec: InstanceSpec) -> None:
         """Let them go on."""

@@ -103,6 +103,12 @@ class RunningContainer:
                 spawn(self.halt(), name=f"halt of {self.spec.name}")
         self.signal_init(signal.SIGPWR)
 
+    async def await_end_if_begun(self) -> None:
+        """Wait a moment for the end of one whose init is going, or gone."""
+        found = processes.stat_of(self.init.pid)
+        if found is None or found.start_ticks != self.init.start_ticks or found.exiting:
+            await asyncio.wait([self.ended], timeout=_ENDING_S)
+
     @property
     def init_pidfd(self) -> int:
         """The descriptor of init, for a helper that is to enter its namespaces."""

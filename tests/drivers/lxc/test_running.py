@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import os
 import subprocess
 import threading
 from collections.abc import Iterator
@@ -142,3 +143,26 @@ async def test_a_change_that_a_reboot_has_broken_is_made_to_the_new_container(mo
     with pytest.raises(DriverError, match=error) if error else contextlib.nullcontext():
         await running.change_running(find, change)
     assert len(lives) == min(reboots + 1, 3)
+
+
+async def test_a_freeze_that_meets_a_reboot_is_made_to_the_new_container(tmp_path, monkeypatch):
+    """The group of the old one is empty then, and freezes without complaint."""
+    driver, frozen = LxcDriver(tmp_path), []
+    spec = SimpleNamespace(instance_dir=tmp_path)
+    with subprocess.Popen(["sleep", "60"]) as init, subprocess.Popen(["sleep", "60"]) as monitor:
+        old, ours = (processes.identity_of(pid) for pid in (init.pid, os.getpid()))
+        new = RunningContainer(spec, "new", ours, ours, lambda _: None)
+        driver._running[tmp_path] = RunningContainer(
+            spec, "old", old, processes.identity_of(monitor.pid), lambda _: driver._running.update({tmp_path: new})
+        )
+        init.kill()
+        os.waitid(os.P_PID, init.pid, os.WEXITED | os.WNOWAIT)
+
+        async def set_frozen(container, _frozen):
+            frozen.append(container.group)
+            monitor.kill()
+
+        monkeypatch.setattr(driver._host, "set_frozen", set_frozen)
+        await driver.freeze(spec)
+    new.release()
+    assert frozen == ["old", "new"]

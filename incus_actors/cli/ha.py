@@ -18,6 +18,7 @@ from incus_actors.cli.asking import ask_bool
 from incus_actors.cli.inspect import fetch, print_whole
 from incus_actors.cli.output import printable
 from incus_actors.domain.leases.leases import LOST_FILES, LOST_FROM, LOST_SINCE, LOST_UNTIL
+from incus_actors.domain.names import one_line
 
 WORK_S = 600.0
 _REMEDY = '"incus config set NAME user.actors.ha=auto" asks for it'
@@ -152,7 +153,7 @@ def files(volume: str, member: str, project: str) -> None:
     rows: list[dict[str, Any]] = fetch(f"/internal/ha/lost/{found['id']}/files", timeout_s=WORK_S)
     for row in rows:
         moment = time.strftime("%Y-%m-%d %H:%M:%S", time.gmtime(row["changed_s"]))
-        click.echo(f"{moment}  {row['size']:>12}  {_printable(row['path'])}")
+        click.echo(f"{moment}  {row['size']:>12}  {one_line(row['path'])}")
     if not rows:
         click.echo("No file was written: only permissions or times have changed, or something was deleted")
     if len(rows) >= LOST_FILES:
@@ -222,11 +223,6 @@ def _url(volume: dict[str, Any]) -> str:
 
 def _time(text: str) -> str:
     return text[:16].replace("T", " ")
-
-
-def _printable(path: str) -> str:
-    """Names of files are the instance's: they must not speak to the terminal."""
-    return "".join(letter if letter.isprintable() else "?" for letter in path)
 
 
 def _title(row: dict[str, Any]) -> str:

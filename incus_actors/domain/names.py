@@ -32,6 +32,11 @@ def hostname_problem(name: str) -> str | None:
     return None
 
 
+def one_line(text: str) -> str:
+    """Return a stranger's text without ends of lines, and without what a terminal takes for an order."""
+    return "".join(char if char.isprintable() else "?" for char in text)
+
+
 def check_plain(name: str, what: str) -> None:
     """Raise BadRequestError `Invalid profile name 'a\\nb'` for a name that is more than one line, or can't be shown: it becomes
     part of tables, logs and URLs."""

@@ -17,6 +17,7 @@ from typing import TYPE_CHECKING, Literal, Protocol, runtime_checkable
 
 from msgspec import Struct, field
 
+from incus_actors.domain.names import one_line
 from incus_actors.errors import MemberError
 from incus_actors.model.config_values import is_true
 
@@ -444,4 +445,4 @@ STOP_TIMEOUT_DEFAULT_S = 600.0
 
 def guests_words(text: str) -> str:
     """Return the beginning of what a guest has said, without what a terminal takes for an order: operators read it."""
-    return "".join(char if char.isprintable() else "?" for char in text[:1000])
+    return one_line(text[:1000])

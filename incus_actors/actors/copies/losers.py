@@ -25,7 +25,7 @@ from incus_actors.drivers.storage.generations import Generations
 from incus_actors.drivers.storage.pool_threads import listed, on_pool
 from incus_actors.drivers.storage.specs import PoolSpec, VolumeSpec
 from incus_actors.errors import ApiError, NotFoundError
-from incus_actors.state.queries import config, leases, plans, projects
+from incus_actors.state.queries import config, plans, projects
 from incus_actors.state.queries import volumes as queries
 from incus_actors.state.queries.instances import InstanceRecord
 from incus_actors.state.transactions import volumes as transactions
@@ -98,11 +98,6 @@ class Losers:
         known = {f"{row.project}_{row.name}" for row in rows if row.pool == pool.name}
         return [name for name in disk_names if name not in known]
 
-    def _life(self, record: InstanceRecord, volume: VolumeSpec) -> str:
-        ownership = leases.ownership(self._host.database(), record.id)
-        life = f"{record.id} {record.created_at} {0 if ownership is None else ownership.epoch}"
-        return f"{life} {volume.name}" if volume.kind == "custom" else life
-
     def _row(self, record: InstanceRecord, volume: VolumeSpec, project_id: int, since_s: float | None) -> NewVolume:
         host, now_ns = self._host, self._host.clock_ns()
         until_s = now_ns // 10**9 + settings(config.global_config(host.database())).keep_ms // 1000
@@ -122,7 +117,7 @@ class Losers:
                 LOST_UNTIL: rfc3339(until_s * 10**9),
                 LOST_FROM: whose,
                 **({} if since_s is None else {LOST_SINCE: rfc3339(int(since_s) * 10**9)}),
-                LOST: self._life(record, volume),
+                LOST: "true",
                 **({} if record.project_id == project_id else {LOST_IN: str(record.project_id)}),
             },
         )

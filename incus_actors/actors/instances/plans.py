@@ -22,7 +22,7 @@ from incus_actors.actors.plans.kinds import Kind, Step, Work
 from incus_actors.actors.plans.plans import Plans, last_portion
 from incus_actors.actors.runtime.ref import ActorRef
 from incus_actors.actors.runtime.system import ActorSystem
-from incus_actors.actors.storage.messages import CheckPool, CreateVolume, DeleteVolume, RenameVolume
+from incus_actors.actors.storage.messages import CheckPool, CreateVolume, DeleteVolume, HasVolume, RenameVolume
 from incus_actors.actors.storage.plans import finish_leftovers
 from incus_actors.drivers.base import DriverError, Progress, RunStatus
 from incus_actors.drivers.images.base import ImageFiles
@@ -177,7 +177,7 @@ class InstancePlans:
         """Nothing has moved as long as the old name has its files: what has the new one then is somebody else's."""
         record = self._host.record(work.subject_id)
         volume = self._host.volume_of(record)
-        if not await on_pool(self._host.storage[volume.pool.driver].has_volume, volume):
+        if not await self._storage.ask(HasVolume(volume), deadline_s=WORK_S):
             await self._give_name(replace(record, name=work.details[NAME]), record)
 
     async def _give_name(self, old: InstanceRecord, new: InstanceRecord) -> None:

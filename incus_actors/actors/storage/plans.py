@@ -27,7 +27,6 @@ from incus_actors.actors.storage.messages import (
     UndoRefresh,
 )
 from incus_actors.drivers.storage import backup_files
-from incus_actors.drivers.storage.pool_threads import on_pool
 from incus_actors.drivers.storage.specs import VolumeSpec
 from incus_actors.errors import NotFoundError
 from incus_actors.model.phases import Phase
@@ -122,8 +121,10 @@ class VolumePlans:
     async def _forget_if_empty(self, work: Work) -> Transaction | None:
         """Files that it has got in one step are the only ones of their kind: then it is whole, and stays."""
         _, volume = self._volume(work)
-        is_whole = await self._system.ref(STORAGE_PATH).ask(HasVolume(volume), deadline_s=WORK_S)
-        return None if is_whole else await self._forget(work)
+        return None if await self._has(volume) else await self._forget(work)
+
+    async def _has(self, volume: VolumeSpec) -> bool:
+        return bool(await self._system.ref(STORAGE_PATH).ask(HasVolume(volume), deadline_s=WORK_S))
 
     async def _rename(self, work: Work) -> Transaction:
         row, volume = self._volume(work)
@@ -133,13 +134,11 @@ class VolumePlans:
     async def _rename_back(self, work: Work) -> None:
         _, volume = self._volume(work)
         # If our volume is there, what has the new name is somebody else's
-        if not await on_pool(self._host.storage[volume.pool.driver].has_volume, volume):
+        if not await self._has(volume):
             await self._move(replace(volume, name=work.details[NAME]), volume)
 
     async def _move(self, old: VolumeSpec, new: VolumeSpec) -> None:
-        if await on_pool(
-            self._host.storage[old.pool.driver].has_volume, old
-        ):  # else it has its name from an earlier life
+        if await self._has(old):  # else it has its name from an earlier life
             await self._ask(RenameVolume(old, new))
 
     async def _refresh(self, work: Work) -> Transaction:

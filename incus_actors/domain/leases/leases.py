@@ -30,7 +30,7 @@ LOSS: Final = "user.actors.ha.loss"
 LOST_UNTIL: Final = "user.actors.lost_until"
 LOST_FROM: Final = "user.actors.lost_from"
 LOST_SINCE: Final = "user.actors.lost_since"
-#: Which instance in which epoch has left it: who may have volumes can't write that
+#: That it is one, whatever the value: who may have volumes can't write that
 LOST: Final = f"{HIDDEN_PREFIX}lost"
 #: The id of that instance's project, if it has its volumes in "default"
 LOST_IN: Final = f"{HIDDEN_PREFIX}lost_in"

@@ -16,6 +16,7 @@ from typing import Any, Final
 
 from msgspec import Struct, field
 
+from incus_actors.domain.names import one_line
 from incus_actors.errors import BadRequestError, ClientError, ForbiddenError
 from incus_actors.security import pairing
 from incus_actors.security.pairing import Transcript
@@ -152,4 +153,4 @@ class Waiting(Struct):
 
 def printable(text: str) -> str:
     """Return a stranger's text as it may be shown: one line, no control characters, not endless."""
-    return "".join(char if char.isprintable() else "?" for char in text[:_NAME_MAX]) or "?"
+    return one_line(text[:_NAME_MAX]) or "?"

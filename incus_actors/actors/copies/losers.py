@@ -16,13 +16,14 @@ from msgspec.structs import replace
 from incus_actors.actors.host import STORAGE_PATH, Host
 from incus_actors.actors.plans.plans import Beginning, Plans
 from incus_actors.actors.runtime.system import ActorSystem
-from incus_actors.actors.storage.messages import DeleteSnapshot, DeleteVolume, RenameVolume
+from incus_actors.actors.storage.messages import DeleteSnapshot, DeleteVolume, RenameVolume, VolumeUsage
 from incus_actors.consensus.commit import DuplicateError
 from incus_actors.domain.leases.leases import LOST, LOST_FROM, LOST_IN, LOST_SINCE, LOST_UNTIL
 from incus_actors.domain.leases.settings import settings
 from incus_actors.domain.members import parse_rfc3339_ns, rfc3339
 from incus_actors.drivers.storage.generations import Generations
 from incus_actors.drivers.storage.pool_threads import listed, on_pool
+from incus_actors.drivers.storage.sizes import own_size
 from incus_actors.drivers.storage.specs import PoolSpec, VolumeSpec
 from incus_actors.errors import ApiError, NotFoundError
 from incus_actors.state.queries import config, plans, projects
@@ -61,6 +62,8 @@ class Losers:
         if project is None:
             raise NotFoundError("Project not found")
 
+        volume = await self._with_own_size(volume)
+
         async def take_files() -> None:
             for snapshot in await self._host.storage[volume.pool.driver].snapshots(volume):
                 await self._ask(DeleteSnapshot(volume, snapshot))  # the generations have them
@@ -71,6 +74,13 @@ class Losers:
             name = await self._begin(plan, self._row(record, volume, project.id, since_s))
             await plans.run(plan, take_files)
         _log.warning('what "%s" wrote here, and is not where it runs now, is kept as volume "%s"', record.name, name)
+
+    async def _with_own_size(self, volume: VolumeSpec) -> VolumeSpec:
+        """Return it with the size that it has here, which its project is to count: its next life may have been given another one."""
+        usage = await self._system.ref(STORAGE_PATH).ask(VolumeUsage(volume), deadline_s=WORK_S)
+        if usage.total_bytes in (0, own_size(volume)):
+            return volume
+        return replace(volume, config={**volume.config, "size": f"{usage.total_bytes}B"})
 
     async def see_to_strays(
         self, generations: Generations, pool: PoolSpec, key: str, record: InstanceRecord | None

@@ -5,13 +5,14 @@ from __future__ import annotations
 import os
 from types import SimpleNamespace
 from typing import Any, cast
+from unittest import mock
 
 import pytest
 from instance_kit import machines
 from state_kit import miscounted
 
 from incus_actors.actors.copies.losers import Losers
-from incus_actors.drivers.storage.specs import VolumeSpec
+from incus_actors.drivers.storage.specs import Usage, VolumeSpec
 from incus_actors.errors import MemberError
 from incus_actors.model.instances import InstanceSource
 from incus_actors.model.phases import Phase
@@ -95,3 +96,11 @@ async def test_attached_volumes_that_have_lost_their_names_do_not_stay_without_a
         )
         left = sorted(path.name.removeprefix("default_").partition("-")[0] for path in place.iterdir())
         assert left == ["has_row", "nobodys", *([] if is_gone else ["old_name.lost"])]
+
+
+async def test_it_counts_with_the_size_that_it_has_not_with_that_of_its_next_life(
+    one: Any, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(one.storage, "volume_usage", mock.AsyncMock(return_value=Usage(1, 200 << 20)))
+    await keep(one)
+    assert volumes.volumes(one.host.database(), type_="custom")[0].config["size"] == f"{200 << 20}B"

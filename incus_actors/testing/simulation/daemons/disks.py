@@ -180,6 +180,11 @@ class Pool(_OnDisk):
             self._world.note(f"volume {volume.name} is removed")
             self._world.judge.removed(self._machine, found)
 
+    async def volume_usage(self, volume: VolumeSpec) -> Usage:
+        """Return nothing: volumes have no sizes here. Raises DriverError."""
+        self._volume(volume)
+        return Usage(0, 0)
+
     async def rename_volume(self, volume: VolumeSpec, new: VolumeSpec) -> None:
         """Raises DriverError."""
         await self._work()

@@ -6,7 +6,8 @@ daemon that comes later. Called by drivers/lxc/driver.py; the mounting itself is
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+import contextlib
+from collections.abc import Iterator, Mapping
 from pathlib import Path
 from typing import Final
 
@@ -20,6 +21,9 @@ Disk = Mapping[str, str]
 _KEYS = ("source", "path", "readonly", "recursive", "shift", "required", "optional", "node", "propagation", "beneath")
 HELD_S: Final = 10.0  #: another container may keep a directory of a volume
 _MADE = "made"  #: the inode number of a mount point that we have made
+_DOUBT = (
+    "doubt"  #: while it is plugged in or out: a daemon that comes later takes it out, and gives it anew if it is wanted
+)
 
 
 def disks_of(spec: InstanceSpec) -> dict[str, dict[str, str]]:
@@ -67,17 +71,28 @@ async def plug(spec: InstanceSpec, pid: int) -> None:
     wanted, there = disks_of(spec), noted(spec)
     gone = [name for name, disk in there.items() if name not in wanted or _compared(wanted[name]) != _compared(disk)]
     for name in sorted(gone, key=lambda name: there[name]["path"], reverse=True):  # what is on top goes first
-        await _out(spec, pid, there[name])
-        del there[name]
-        note(spec, there)
+        with _in_doubt(spec, there, name, there[name]):
+            await _out(spec, pid, there[name])
+            del there[name]
     for name, disk in sorted(wanted.items(), key=lambda item: item[1]["path"]):  # what is on top comes later
         if name not in there:
             try:
-                made = await _in(spec, pid, disk)
+                with _in_doubt(spec, there, name, disk):
+                    there[name] = _with_made(disk, await _in(spec, pid, disk))
             except DriverError as error:
                 raise DriverError(f'Failed to start device "{name}": {error}') from error
-            there[name] = _with_made(disk, made)
-            note(spec, there)
+
+
+@contextlib.contextmanager
+def _in_doubt(spec: InstanceSpec, there: Mapping[str, Disk], name: str, disk: Disk) -> Iterator[None]:
+    """Record what is `there` when the helper has answered: it does its work also if nobody waits for it any more."""
+    note(spec, {**there, name: {**disk, _DOUBT: "true"}})
+    try:
+        yield
+    except DriverError:
+        note(spec, there)
+        raise
+    note(spec, there)
 
 
 def _compared(disk: Disk) -> dict[str, str]:

@@ -2,9 +2,11 @@
 
 from __future__ import annotations
 
+import asyncio
 import os
 import subprocess
 from pathlib import Path
+from typing import Any
 
 import pytest
 import stuck_kit
@@ -310,3 +312,23 @@ async def test_what_the_host_has_read_only_stays_so(
         assert await stays_readonly(lxc_machine, spec, "/mnt/s")
     finally:
         subprocess.run(["umount", "--lazy", source], check=True)
+
+
+@pytest.mark.parametrize("had", [False, True])
+async def test_a_change_whose_daemon_dies_before_the_helper_answers_is_taken_back(
+    lxc_machine: Machine, running: InstanceSpec, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, had: bool
+) -> None:
+    async def dies(*given: Any) -> None:
+        await child.run_helper(*given)
+        raise asyncio.CancelledError
+
+    (tmp_path / "v").mkdir()
+    given = replace(running, devices={"v": disk(tmp_path / "v", "/mnt/v")})
+    before, after = (given, running) if had else (running, given)
+    await lxc_machine.driver.update_devices(before)
+    with monkeypatch.context() as patched:
+        patched.setattr(lxc_disks, "run_helper", dies)
+        with pytest.raises(asyncio.CancelledError):
+            await lxc_machine.driver.update_devices(after)
+    await lxc_machine.driver.update_devices(before)
+    assert (await sh(lxc_machine, running, "cat /proc/mounts")).count(" /mnt/v ") == had

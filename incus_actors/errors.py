@@ -84,6 +84,8 @@ class MemberUnreachableError(MemberError):
 class OutcomeUnknownError(UnavailableError):
     """503: the write may or may not have happened; asking again with the same id is safe."""
 
+    proposal_id: bytes | None = None  #: that id, if it was a proposal
+
 
 class NotImplementedHereError(MemberError):
     """501."""

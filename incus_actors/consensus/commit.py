@@ -6,19 +6,22 @@ that they change; must never retry an error, only a conflict that its caller cal
 
 from __future__ import annotations
 
+import asyncio
 from collections.abc import Awaitable, Callable, Mapping
 from itertools import count
 from typing import Final, TypeVar
 
 from incus_actors.consensus.api import Consensus
-from incus_actors.errors import ApiError, ConflictError, ForbiddenError, MemberError
+from incus_actors.errors import ApiError, ConflictError, ForbiddenError, MemberError, UnavailableError
 from incus_actors.model.transaction import Outcome, Transaction
 from incus_actors.state.transactions.projects import NO_SNAPSHOTS
+from incus_actors.state.transactions.rows import note
 from incus_actors.state.transactions.unchanged import CHANGED
 
 T = TypeVar("T")
 
 ATTEMPTS: Final = 8  #: of a read-modify-write; more than this many writers in a row came first
+AGAIN_S: Final = 1.0
 
 #: Compares what the caller has seen (If-Match) with what is there now; raises PreconditionFailedError.
 Expect = Callable[[object], None]
@@ -86,6 +89,20 @@ async def commit_if_current(consensus: Consensus, transaction: Transaction) -> b
     except TransactionConflictError:
         return False
     return True
+
+
+async def decided(consensus: Consensus, proposal_id: bytes | None) -> None:
+    """Return when a proposal whose outcome was not known has been applied here, or never will be. Waits for a quorum as long as it takes.
+
+    A read barrier could overtake it. Of two entries with one id only the first counts, so one that does nothing is sent after it.
+    """
+    while True:
+        try:
+            await consensus.propose(note(frees=True), proposal_id=proposal_id)
+        except UnavailableError:
+            await asyncio.sleep(AGAIN_S)
+        else:
+            return
 
 
 async def until_unchanged(

@@ -11,15 +11,21 @@ from incus_actors.consensus.core.effects import Resolve
 from incus_actors.errors import ApiError, BadRequestError, OutcomeUnknownError, UnavailableError
 
 
-def refusal(answer: Resolve, status: ConsensusStatus) -> ApiError:
+def unknown(why: str, proposal_id: bytes | None) -> OutcomeUnknownError:
+    """Return the error for an entry that may be in somebody's log."""
+    error = OutcomeUnknownError(
+        f"Failed to commit transaction: {why}", remedy="It may have happened. Look before repeating it."
+    )
+    error.proposal_id = proposal_id
+    return error
+
+
+def refusal(answer: Resolve, status: ConsensusStatus, proposal_id: bytes | None = None) -> ApiError:
     """Return the error for an answer that is not "applied"."""
     detail = f": {answer.detail}" if answer.detail else ""
     match answer.status:
         case "unknown":
-            return OutcomeUnknownError(
-                f"Failed to commit transaction: its outcome is not known{detail}",
-                remedy="It may have happened. Look before repeating it.",
-            )
+            return unknown(f"its outcome is not known{detail}", proposal_id)
         case "busy":
             return UnavailableError("Failed to begin transaction: too many transactions are waiting")
         case "too_large" | "invalid":
@@ -53,7 +59,8 @@ def no_leader(status: ConsensusStatus) -> UnavailableError:
     lacking: list[str] = []
     for voters in status.configuration.voter_sets():
         needed = len(voters) // 2 + 1
-        away = ", ".join(f"{m} ({members[m].address.split('?')[0]})" for m in sorted(voters - links))
+        # Only the host: tenants read this, and the ports and keys of the lanes are none of their business
+        away = ", ".join(f"{m} ({members[m].address.rsplit(':', 3)[0]})" for m in sorted(voters - links))
         reachable = len(voters & links)
         text = f"{needed} of {len(voters)} database members needed, {reachable} reachable"
         lacking.append(text + (f" (not reachable: {away})" if away else ""))

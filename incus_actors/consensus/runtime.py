@@ -45,7 +45,7 @@ from incus_actors.consensus.observers import ALL_TOPICS, Observers
 from incus_actors.consensus.priority import raise_priority
 from incus_actors.consensus.proposal_ids import ProposalIds
 from incus_actors.consensus.proposer import Proposer
-from incus_actors.consensus.resolution import no_leader, own_disk_full, refusal
+from incus_actors.consensus.resolution import no_leader, own_disk_full, refusal, unknown
 from incus_actors.consensus.sessions import KEEP_MS
 from incus_actors.consensus.storage import bootstrap
 from incus_actors.consensus.storage.state_facts import StateFacts
@@ -233,10 +233,10 @@ class ConsensusRuntime(Consensus):
             async with asyncio.timeout(timeout_s + _ANSWER_GRACE_S):
                 answer = await self._proposer.ask(proposal)
         except TimeoutError:
-            raise OutcomeUnknownError("Failed to commit transaction: no answer in time") from None
+            raise unknown("no answer in time", proposal_id) from None
         if answer.status == "applied" and isinstance(answer.result, Outcome):
             return answer.result
-        raise refusal(answer, self.status())
+        raise refusal(answer, self.status(), proposal_id)
 
     def _send_proposals(self, batch: ev.ProposeBatch) -> None:
         if self._engine is not None:

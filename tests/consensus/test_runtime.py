@@ -17,6 +17,7 @@ from wires_kit import Wires
 
 from incus_actors.consensus import engine
 from incus_actors.consensus.api import RoleChange
+from incus_actors.consensus.commit import decided
 from incus_actors.consensus.core import events as ev
 from incus_actors.consensus.core.core import Core
 from incus_actors.consensus.core.effects import Resolve
@@ -259,8 +260,12 @@ async def test_a_cut_off_leader_answers_unknown_and_the_rest_goes_on(tmp_path: P
         lost = asyncio.gather(old.propose(insert(1), timeout_s=0.5), return_exceptions=True)
         others = {m: r for m, r in runtimes.items() if r is not old}
         await applied(next(iter(others.values())), insert(2))
-        assert isinstance((await lost)[0], OutcomeUnknownError)
+        (unknown,) = await lost
+        assert isinstance(unknown, OutcomeUnknownError)
         wires.cut.clear()
+        await decided(old, unknown.proposal_id)
+        await old.propose(insert(1), proposal_id=unknown.proposal_id)  # as if it had been on its way until now
+        assert old.database.scalar("SELECT COUNT(*) FROM t WHERE a = 1") == 0
         await until(lambda: old.database.scalar("SELECT 1 FROM t WHERE a = 2") == 1)
     finally:
         await stop_all(runtimes)

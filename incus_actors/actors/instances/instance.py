@@ -42,6 +42,7 @@ from incus_actors.actors.instances.stateful import check_stateful, has_memory
 from incus_actors.actors.instances.updates import Updates
 from incus_actors.actors.plans.plans import Plans
 from incus_actors.actors.runtime.actor import Actor, Later
+from incus_actors.consensus.commit import decided
 from incus_actors.domain.instance_config import SAVED, is_true
 from incus_actors.drivers.base import InstanceSpec, RunStatus
 from incus_actors.errors import ApiError, BadRequestError, ConflictError, NotFoundError
@@ -64,7 +65,7 @@ class InstanceActor(Actor):
         self._host = host
         self._id = instance_id
         self._clean_stop: CleanStop | None = None
-        self._updates = Updates(host, lambda: self.context.system)
+        self._updates = Updates(host, lambda: self.context.system, self._follow_when_decided)
         self._autorestarts = Autorestarts()
         self._for_host = False  #: it was last stopped because its host goes away
         self._unrecorded: dict[str, str | None] = {}  #: what it has become, and the rows don't say
@@ -419,6 +420,13 @@ class InstanceActor(Actor):
         before = self._ready()
         await self._updates.apply(before, message)
         self._tell_all("instance-updated", before, message.caller)
+
+    def _follow_when_decided(self, proposal_id: bytes | None) -> None:
+        async def follow() -> None:
+            await decided(self._host.consensus(), proposal_id)
+            self.context.self_ref.tell(ProfilesChanged())
+
+        self.context.run(follow(), name="a change that may have been saved")
 
     async def _rename(self, message: Rename) -> None:
         record = self._ready()

@@ -25,7 +25,7 @@ from incus_actors.domain.instances import check_hotplug, check_state_kept, root_
 from incus_actors.domain.project_limits import larger
 from incus_actors.drivers.base import DriverError, RunStatus
 from incus_actors.drivers.storage.sizes import own_size
-from incus_actors.errors import ApiError, BadRequestError, MemberError, NotFoundError
+from incus_actors.errors import ApiError, BadRequestError, MemberError, NotFoundError, OutcomeUnknownError
 from incus_actors.model.transaction import Guard, Transaction, joined
 from incus_actors.state.queries import instances as queries
 from incus_actors.state.queries import plans, projects
@@ -40,10 +40,14 @@ _TOGETHER = ("security.syscalls.", ("security.csm", "security.secureboot"))  #: 
 
 
 class Updates:
-    """Of one instance. `profiles` knows what it was given of them while it runs."""
+    """Of one instance. `profiles` knows what it was given of them while it runs. `undecided` is told the id of a change that the rows may
+    still get, though the machine has gone back."""
 
-    def __init__(self, host: Host, system: Callable[[], ActorSystem]) -> None:
+    def __init__(
+        self, host: Host, system: Callable[[], ActorSystem], undecided: Callable[[bytes | None], None]
+    ) -> None:
         self._host = host
+        self._undecided = undecided
         self._system = system
         self.profiles = ProfileUpdate(host, self._follow)
         self.missed_profiles = False  #: they have changed while it was being stopped
@@ -90,7 +94,9 @@ class Updates:
             check_hotplug(before.expanded_devices, message.devices)
             await self._follow_or_back(before, first)
         besides, grows = message.besides, self._grows_counted(before, after)
-        if grows and not self._has_other_size(before):  # others may take the room first
+        was_noted = self._has_other_size(before)
+        # Until it is certain to have its new size: others may take the room first, and it goes back if we hear nothing of the commit
+        if _root_size(before) != _root_size(after) and not was_noted:
             besides = joined(besides, Transaction(transactions.note_disk_sizes({before.id: _root_size(before)})))
         try:
             if not grows:
@@ -101,12 +107,14 @@ class Updates:
                 free,
                 lambda guards: joined(transactions.update(before.id, before.node_id, change, guards), besides),
             )
-        except ApiError:
+        except ApiError as error:
+            if isinstance(error, OutcomeUnknownError):
+                self._undecided(error.proposal_id)
             try:
                 if running:
                     await self._follow(self.profiles.wanted(before))
             finally:
-                if not grows:
+                if not grows and not (was_noted and isinstance(error, OutcomeUnknownError)):  # that note may say less
                     await self._resize_root(after, before)
             raise
         problem = await self._saved(before, first, after, grows=grows, running=running)

@@ -24,11 +24,18 @@ from incus_actors.actors.storage.messages import (
     VolumeUsage,
 )
 from incus_actors.actors.storage.plans import NAME
-from incus_actors.consensus.commit import Expect, until_unchanged
+from incus_actors.consensus.commit import Expect, decided, until_unchanged
 from incus_actors.domain.project_rules import VOLUME, volume_subject
 from incus_actors.drivers.storage.sizes import wanted_size
 from incus_actors.drivers.storage.specs import Usage, VolumeSpec
-from incus_actors.errors import ApiError, BadRequestError, ConflictError, MemberError, NotFoundError
+from incus_actors.errors import (
+    ApiError,
+    BadRequestError,
+    ConflictError,
+    MemberError,
+    NotFoundError,
+    OutcomeUnknownError,
+)
 from incus_actors.model import config_keys
 from incus_actors.model.caller import Caller, check_may_use
 from incus_actors.model.phases import Phase
@@ -50,7 +57,7 @@ from incus_actors.state.queries.volumes import SnapshotRow, Uses, VolumeRow
 from incus_actors.state.transactions import plans as plan_transactions
 from incus_actors.state.transactions import volumes as transactions
 from incus_actors.state.transactions.volumes import NewVolume
-from incus_actors.tasks import let_others
+from incus_actors.tasks import let_others, spawn
 
 IN_USE = "The storage volume is still in use"
 SHIFTED = "security.shifted"
@@ -290,7 +297,12 @@ class VolumeService:
             await tools.ask(ResizeVolume(new, wanted_size(new)))
         try:
             await tools.commit(joined(transactions.update(row.id, tools.host.member_id(), old_rows, new_rows), room))
-        except BaseException:
+        except (OutcomeUnknownError, asyncio.CancelledError) as error:  # the row may yet say either size
+            if resized:
+                proposal_id = error.proposal_id if isinstance(error, OutcomeUnknownError) else None
+                spawn(self._follow_row(row.id, proposal_id), name=f"the size of volume {row.name}")
+            raise
+        except Exception:
             if shrinks and row.content == "filesystem":
                 await tools.ask(ResizeVolume(old, wanted_size(old)))
             raise
@@ -300,6 +312,15 @@ class VolumeService:
             except ApiError:
                 await tools.commit(transactions.update(row.id, tools.host.member_id(), new_rows, old_rows))
                 raise
+
+    async def _follow_row(self, volume_id: int, proposal_id: bytes | None) -> None:
+        """Give a volume the size that its row says once a change of it is decided; until then it has the smaller one. Raises ApiError."""
+        tools = self._tools
+        async with self._changing.setdefault(volume_id, asyncio.Lock()):
+            await decided(tools.host.consensus(), proposal_id)
+            row = queries.by_id(tools.host.database(), volume_id)
+            if row is not None and row.node_id == tools.host.member_id() and not row.phase:
+                await tools.ask(ResizeVolume(tools.spec(row), wanted_size(tools.spec(row))))
 
     async def _restore(self, row: VolumeRow, snapshot: str) -> None:
         tools = self._tools

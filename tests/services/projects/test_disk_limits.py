@@ -9,13 +9,13 @@ import os
 from unittest import mock
 
 import pytest
-from instance_kit import chunks, ignore, machines, served
+from instance_kit import chunks, ignore, machines, served, until
 from msgspec.structs import replace
 
 from incus_actors.actors.instances.updates import Updates
 from incus_actors.domain.instance_config import DISK_SIZE
 from incus_actors.drivers.storage.specs import Usage
-from incus_actors.errors import BadRequestError, ForbiddenError, MemberError, NotFoundError
+from incus_actors.errors import BadRequestError, ForbiddenError, MemberError, NotFoundError, OutcomeUnknownError
 from incus_actors.model.caller import Caller
 from incus_actors.model.instances import (
     InstanceBackupsPost,
@@ -344,3 +344,33 @@ async def test_a_machine_gets_more_processors_only_when_they_count(machine, monk
     assert given == [("1", "1"), ("3", "3")]
     with pytest.raises(MemberError, match=r"Saved, but .* no room"):
         await life.patch("default", "c1", InstancePatch(config={"limits.cpu": "4"}))
+
+
+@pytest.mark.parametrize("is_root", [False, True])
+@pytest.mark.parametrize(("new", "is_saved"), [(1, True), (1, False), (15, True)])
+async def test_a_disk_follows_its_row_when_nobody_knew_what_became_of_its_change(
+    machine, monkeypatch, is_root, new, is_saved
+):
+    consensus, sizes = machine.server.consensus, [10]
+    propose = consensus.propose
+
+    async def resize_volume(_volume, size: int) -> None:
+        sizes.append(size >> 20)
+
+    async def cut_off(transaction, **rest):
+        monkeypatch.setattr(consensus, "propose", propose)
+        if is_saved:
+            await propose(transaction, **rest)
+        raise OutcomeUnknownError("no answer")
+
+    if is_root:
+        await machine.create("c1", source=NOTHING, devices=root("10MiB"))
+        change = machine.instances.life.patch("default", "c1", InstancePatch(devices=root(f"{new}MiB")))
+    else:
+        await machine.volumes.life.create("local", "default", VolumesPost(name="a", config={"size": "10MiB"}))
+        change = machine.volumes.life.update(at("a"), VolumePut(config={"size": f"{new}MiB"}))
+    monkeypatch.setattr(machine.storage, "resize_volume", resize_volume)
+    monkeypatch.setattr(consensus, "propose", cut_off)
+    with pytest.raises(OutcomeUnknownError):
+        await change
+    await until(lambda: sizes[-1] == (new if is_saved else 10))

@@ -133,19 +133,32 @@ def touch_only_files() -> None:
     deny_calls()
 
 
-def deny_calls() -> None:
-    """Have the kernel refuse what has nothing to do with files. Raises OSError."""
-    seccomp = ctypes.CDLL("libseccomp.so.2")
-    seccomp.seccomp_init.restype = ctypes.c_void_p
-    rules = ctypes.c_void_p(seccomp.seccomp_init(_ALLOW))
+class Seccomp:
+    """System calls that the kernel is to refuse this process, and all that it becomes. Its methods raise OSError."""
 
-    def deny(call: "str | int", *conditions: "tuple[int, int, int, int]", error: int = errno.EPERM) -> None:
-        number = seccomp.seccomp_syscall_resolve_name(call.encode()) if isinstance(call, str) else call
+    def __init__(self) -> None:
+        self._library = ctypes.CDLL("libseccomp.so.2")
+        self._library.seccomp_init.restype = ctypes.c_void_p
+        self._rules = ctypes.c_void_p(self._library.seccomp_init(_ALLOW))
+
+    def deny(self, call: "str | int", *conditions: "tuple[int, int, int, int]", error: int = errno.EPERM) -> None:
+        """Add one. `conditions`: the number of an argument, a comparison and its two values."""
+        number = self._library.seccomp_syscall_resolve_name(call.encode()) if isinstance(call, str) else call
         packed = b"".join(struct.pack("=IiQQ", *condition) for condition in conditions)
-        result = seccomp.seccomp_rule_add_array(rules, _ERRNO | error, number, len(conditions), packed)
+        result = self._library.seccomp_rule_add_array(self._rules, _ERRNO | error, number, len(conditions), packed)
         if result < 0:
             raise OSError(-result, f"{call} can't be denied: {os.strerror(-result)}")
 
+    def load(self) -> None:
+        """Have them refused from now on."""
+        if result := self._library.seccomp_load(self._rules):
+            raise OSError(-result, f"system calls can't be denied: {os.strerror(-result)}")
+
+
+def deny_calls() -> None:
+    """Have the kernel refuse what has nothing to do with files. Raises OSError."""
+    rules = Seccomp()
+    deny = rules.deny
     for call in _DENIED.split():
         deny(call)
     deny(_OPEN_TREE_ATTR)
@@ -160,8 +173,7 @@ def deny_calls() -> None:
     for call in ("kill", "tgkill", "tkill"):  # a program may end itself, and rsync ends its other half
         signal_at = 2 if call == "tgkill" else 1
         deny(call, (0, _NOT_EQUAL, os.getpid(), 0), (signal_at, _NOT_EQUAL, _SIGUSR2, 0))
-    if result := seccomp.seccomp_load(rules):
-        raise OSError(-result, f"system calls can't be denied: {os.strerror(-result)}")
+    rules.load()
 
 
 def be_patient() -> None:

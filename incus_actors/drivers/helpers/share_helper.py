@@ -8,12 +8,14 @@ knows no such thing. Executed by drivers/qemu/companions.py; must never follow a
 # plain os calls: no pathlib, helpers must start fast
 
 import ctypes
+import errno
 import os
 import struct
 import sys
 
 sys.path.insert(0, os.path.dirname(__file__))
 import beneath  # type: ignore[import-not-found]
+from confine_helper import Seccomp, checked  # type: ignore[import-not-found]
 
 _CLONE_NEWNS = 0x00020000
 _OPEN_TREE, _MOVE_MOUNT, _MOUNT_SETATTR = 428, 429, 442  # the same numbers on every architecture
@@ -22,14 +24,6 @@ _OPEN_TREE_CLONE, _MOVE_MOUNT_F_EMPTY_PATH = 1, 4
 _RDONLY, _NODEV = 1, 4
 _MS_REC, _MS_SLAVE = 16384, 1 << 19
 _libc = ctypes.CDLL(None, use_errno=True)
-
-
-def checked(result: int, what: str) -> int:
-    """Return the result of a system call. Raises OSError."""
-    if result < 0:
-        number = ctypes.get_errno()
-        raise OSError(number, f"{what}: {os.strerror(number)}")
-    return result
 
 
 def show(source: int, mountpoint: str, *, readonly: bool, deep: bool) -> None:
@@ -47,11 +41,15 @@ def show(source: int, mountpoint: str, *, readonly: bool, deep: bool) -> None:
 
 
 def main() -> None:
-    """Run `<root that it may not leave, or ""> <path> ro|rw deep|flat <virtiofsd> <descriptor of a listening socket>`."""
-    root, path, mode, depth, program, link = sys.argv[1:7]
+    """Run `<root that it may not leave, or ""> <path> ro|rw deep|flat restricted|trusted <virtiofsd> <descriptor of a listening socket>`."""
+    root, path, mode, depth, whose, program, link = sys.argv[1:8]
     source = beneath.open_beneath(root, path) if root else os.open(path, os.O_PATH | os.O_DIRECTORY | os.O_CLOEXEC)
     mountpoint = os.path.dirname(os.path.abspath(__file__))  # any directory will do: only we see what is mounted there
     show(source, mountpoint, readonly=mode == "ro", deep=depth == "deep")
+    if whose == "restricted":  # as for its containers (drivers/lxc/seccomp.py): no reflinks, the guest copies the bytes
+        rules = Seccomp()
+        rules.deny("copy_file_range", error=errno.ENOSYS)
+        rules.load()
     os.chdir("/")
     os.execv(program, [program, f"--fd={link}", "-o", f"source={mountpoint}", "-o", "cache=auto"])  # noqa: S606
 

@@ -35,7 +35,7 @@ async def begin(spec: InstanceSpec, run: Path, *, kernel_vsock: bool) -> list[Ch
         for name, device in directories(spec).items():
             if not await is_there({**device, "source": f"{device['source']}/."}):
                 raise DriverError(f'Failed to start device "{name}": its source is missing, or no directory')
-            found.append(_listening(spec, run / f"{serial(name)}.sock", _server(name, device)))
+            found.append(_listening(spec, run / f"{serial(name)}.sock", _server(spec, name, device)))
         if any(device.get("type") == "tpm" for device in spec.devices.values()):
             found.append(_listening(spec, run / "tpm.sock", _tpm(spec)))
         if not kernel_vsock:
@@ -62,7 +62,7 @@ def _listening(spec: InstanceSpec, path: Path, argv: list[str]) -> Child:
         return Child([word.replace(_FD, str(link.fileno())) for word in argv], pass_fds=(link.fileno(),), stderr=log)
 
 
-def _server(name: str, device: Mapping[str, str]) -> list[str]:
+def _server(spec: InstanceSpec, name: str, device: Mapping[str, str]) -> list[str]:
     program = next((path for path in VIRTIOFSD if Path(path).exists()), None)
     if program is None:
         raise DriverError(f'Failed to start device "{name}": virtiofsd is missing')
@@ -70,7 +70,7 @@ def _server(name: str, device: Mapping[str, str]) -> list[str]:
     where = (root, source[len(root) :]) if root else ("", source)
     mode = "ro" if is_true(device.get("readonly")) else "rw"
     deep = "deep" if is_true(device.get("recursive")) else "flat"
-    return helper_argv("share_helper", *where, mode, deep, program, _FD)
+    return helper_argv("share_helper", *where, mode, deep, "restricted" if spec.restricted else "trusted", program, _FD)
 
 
 def _tpm(spec: InstanceSpec) -> list[str]:

@@ -22,6 +22,7 @@ from incus_actors.model import config_keys
 from incus_actors.model.caller import Caller
 from incus_actors.model.instances import ZERO_TIME
 from incus_actors.model.volumes import Backup, BackupsPost, VolumesPost
+from incus_actors.services.progress import Report
 from incus_actors.services.projects import guard as project_guard
 from incus_actors.services.storage import uploads
 from incus_actors.services.storage.backup_index import BackupIndex, index_of, load_index, passes
@@ -86,7 +87,9 @@ class VolumeBackupService:
         if any(backup.name == post.name for backup in self.store.rows(row)):
             raise ConflictError(f'Backup "{post.name}" already exists')
 
-    async def create(self, address: VolumeAddress, post: BackupsPost, caller: Caller | None = None) -> None:
+    async def create(
+        self, address: VolumeAddress, post: BackupsPost, caller: Caller | None = None, report: Report | None = None
+    ) -> None:
         """Make the archive. Raises MemberError, DriverError."""
         tools = self._tools
         row = tools.find_here(address)
@@ -100,7 +103,8 @@ class VolumeBackupService:
             lambda optimized: index_of(tools.host.database, row, found, optimized=optimized),
             lambda: self._check_same(address, row),
         )
-        await self.store.create(contents, post, caller, taken=f'Backup "{post.name}" already exists', gone=NOT_FOUND)
+        taken = f'Backup "{post.name}" already exists'
+        await self.store.create(contents, post, caller, taken=taken, gone=NOT_FOUND, report=report)
         tools.lifecycle("storage-volume-backup-created", row, caller, suffix=f"/backups/{post.name}")
 
     def _check_same(self, address: VolumeAddress, row: VolumeRow) -> None:

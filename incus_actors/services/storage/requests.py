@@ -153,7 +153,7 @@ class VolumeRequests:
         backups = self._cases.backups
         backups.check_new(address, post)
         create = partial(backups.create, address, post, caller)
-        return silent("Creating custom volume backup", create, _backup(address, post.name))
+        return Job("Creating custom volume backup", create, _backup(address, post.name), may_cancel=True)
 
     def rename_backup(self, address: VolumeAddress, name: str, new: str, caller: Caller) -> Job:
         """Return how a backup gets another name."""

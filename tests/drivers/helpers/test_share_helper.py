@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import os
 import subprocess
+import sys
 from pathlib import Path
 
 import pytest
@@ -32,7 +33,17 @@ def test_a_machine_is_given_its_directory_and_no_other(tmp_path: Path, path: str
     (tmp_path / "root" / "out").symlink_to(tmp_path / "secret")
     program.write_text(LOOKS)
     program.chmod(0o755)
-    command = helper_argv("share_helper", str(tmp_path / "root"), path, mode, "flat", str(program), "0")
+    command = helper_argv("share_helper", str(tmp_path / "root"), path, mode, "flat", "trusted", str(program), "0")
     assert subprocess.run(command, capture_output=True, text=True).stdout == seen
     assert sorted(os.listdir(data)) == (["file", "new"] if (path, mode) == ("/data", "rw") else ["file"])
     assert os.listdir(tmp_path / "secret") == ["key"]
+
+
+@pytest.mark.parametrize(("whose", "said"), [("trusted", "Bad file descriptor"), ("restricted", "not implemented")])
+def test_a_tenants_machine_makes_no_files_that_share_their_data(tmp_path: Path, whose: str, said: str) -> None:
+    """He had 16 GB in a volume of 20 MiB, which a copy wrote out."""
+    program = tmp_path / "program"
+    program.write_text(f"#!{sys.executable} -I\nimport os\nos.copy_file_range(98, 99, 1)")
+    program.chmod(0o755)
+    command = helper_argv("share_helper", "", str(tmp_path), "rw", "flat", whose, str(program), "0")
+    assert said in subprocess.run(command, capture_output=True, text=True).stderr

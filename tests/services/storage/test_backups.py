@@ -8,6 +8,7 @@ import io
 import os
 import tarfile
 import threading
+from unittest.mock import Mock
 
 import pytest
 from drivers_kit import stream
@@ -190,7 +191,9 @@ async def test_a_backup_is_a_plan_that_is_undone_when_it_is_cancelled(machine, m
         await asyncio.Event().wait()
 
     monkeypatch.setattr(backup_files, "write_archive", never_over)
-    making = spawn(backup(machine, name="b"), name="backup")
+    job = machine.volumes.requests.back_up(at("v1"), BackupsPost(name="b"), Caller("unix", "root", "@", trusted=True))
+    assert job.may_cancel
+    making = spawn(job.run(Mock()), name="backup")
     await until(lambda: list(machine.server.directory.glob("backups/custom/*/b")))
     assert [plans.title(database, plan) for plan in plans.plans(database)] == ["backup v1/b"]
     making.cancel()

@@ -256,6 +256,9 @@ class CopyHolder:
         driver = host.storage[volume.pool.driver]
         if self._host.generations(volume.pool) is None or not await on_pool(driver.has_volume, volume):
             return ""
+        left, own = self._left_behind(volume.pool).items(), key_of(record.id, record.created_at)
+        if any(place == (record.project, record.name) and key != own for key, place in left):
+            return "what another instance has left here under its name is not put aside yet"
         if host.status(record) is not RunStatus.STOPPED:
             if host.leases.holds(record.id):
                 return "it still runs here"  # for a moment: whoever keeps the leases ends it
@@ -281,18 +284,15 @@ class CopyHolder:
 
     async def _detached(self, record: InstanceRecord, pool: PoolSpec) -> dict[str, VolumeSpec]:
         """Return the same of volumes that went away with an instance, and may belong to it no more: what it began with tells."""
-        me, base = self._host.member_id(), leases.base(self._host.database(), record.id)
+        host, driver = self._host, self._host.storage[pool.driver]
+        me, base = host.member_id(), leases.base(host.database(), record.id)
         _, generations = self._pool(pool.name)
-        rows = volume_queries.volumes(
-            self._host.database(), pool_id=self._host.pool(pool.name).id, type_="custom", whole=False
-        )
+        rows = volume_queries.volumes(host.database(), pool_id=host.pool(pool.name).id, type_="custom", whole=False)
         here = {(row.project_id, row.name) for row in rows if row.node_id == me}
         found = {}
         for row in rows:
             key, volume = key_of(row.id, row.created_at), spec_of(self._host, row)
-            if (row.project_id, row.name) in here or not await on_pool(
-                self._host.storage[pool.driver].has_volume, volume
-            ):
+            if (row.project_id, row.name) in here or not await on_pool(driver.has_volume, volume):
                 continue
             if await generations.made_s(pool, part_of(base, key)) is not None:
                 found[key] = volume

@@ -2,17 +2,20 @@
 
 from __future__ import annotations
 
+import os
 from contextlib import nullcontext
 from types import SimpleNamespace
 from typing import Any, cast
 
 import pytest
+from instance_kit import machines
 
 from incus_actors.actors.copies.holder import CopyHolder
 from incus_actors.actors.copies.messages import ANOTHER, NOT_OURS, Follow, Have, Wanted
 from incus_actors.drivers.base import DriverError, RunStatus
 from incus_actors.drivers.storage.specs import PoolSpec, Usage, VolumeSpec
 from incus_actors.errors import MemberError, MemberUnreachableError
+from incus_actors.model.instances import InstanceSource
 from incus_actors.state.queries import instances as queries
 from incus_actors.state.queries import leases
 from incus_actors.state.queries.instances import InstanceLocation
@@ -167,3 +170,20 @@ async def test_a_full_disk_takes_no_copies_until_there_is_room(monkeypatch: Any)
     assert full == ['the disk of storage pool "local" on m2 is full']
     with pytest.raises(AssertionError, match="it is taken in"):
         await holding(monkeypatch, used_bytes=50 << 30)._follow(1, follow(7, 3))
+
+
+@pytest.mark.skipif(os.geteuid() != 0, reason="volumes belong to root")
+async def test_what_another_instance_has_left_under_its_name_is_not_taken_for_its_own(
+    tmp_path: Any, monkeypatch: Any
+) -> None:
+    async with machines(tmp_path) as (one,):
+        await one.create("c1", source=InstanceSource(type="none"))
+        record, volume = one.host.record(1), one.host.volume_of(one.host.record(1))
+        holder = CopyHolder(one.host, cast(Any, None), cast(Any, None))
+        monkeypatch.setattr(one.host, "member_id", lambda: 2)
+        monkeypatch.setattr(one.host, "volume_of", lambda _record: volume)
+        monkeypatch.setattr(one.host, "generations", lambda _pool: object())
+        monkeypatch.setattr(holder, "_record", lambda _id: record)
+        monkeypatch.setattr(holder, "_left_behind", lambda _pool: {"9-ab": ("default", "c1")})
+        assert "another instance" in await holder._left_over(1)
+        monkeypatch.undo()

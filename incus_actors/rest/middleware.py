@@ -173,7 +173,9 @@ class Freshness(Struct):
         if request.method == hdrs.METH_GET and (wish := request.query.get("consistency")):
             if wish != "stale":
                 raise BadRequestError(f'Invalid consistency "{wish}": "stale" reads what this member has')
-            return self._stale_headers()
+            # Rights may be stale, too: a tenant who has lost his would read files, and anybody write them by SFTP
+            if not caller_of(request).limited and hdrs.UPGRADE not in request.headers:
+                return self._stale_headers()
         fallback = spec.consistency == "fallback"
         wait_s = BARRIER_S if request.method == hdrs.METH_GET else WRITE_BARRIER_S
         if fallback and not self.consensus.status().leader and self.confirmed_at < time.monotonic() - BARRIER_S:

@@ -4,13 +4,18 @@ from __future__ import annotations
 
 import asyncio
 import time
+from pathlib import Path
 from types import SimpleNamespace
+from typing import Any, cast
 
 import pytest
+from gateway_kit import client_pair, running_member, whoami
 
 from incus_actors.consensus.core.types import Configuration, Member, Role
+from incus_actors.consensus.resolution import no_leader
 from incus_actors.errors import UnavailableError
 from incus_actors.rest import middleware
+from incus_actors.rest.http import RouteSpec
 from incus_actors.rest.middleware import Freshness, out_of_reach
 
 THREE = Configuration(tuple(Member(number, f"10.0.0.{number}:1:2:{'ab' * 32}", Role.VOTER) for number in (1, 2, 3)))
@@ -83,3 +88,22 @@ async def test_a_refusal_is_an_answer_and_not_asked_again() -> None:
 def test_out_of_reach() -> None:
     assert out_of_reach(Leaderless([3]).status()) == []  # type: ignore[arg-type]
     assert out_of_reach(Leaderless([]).status()) == [frozenset({1, 2, 3})]  # type: ignore[arg-type]
+
+
+async def test_a_member_that_is_cut_off_gives_nothing_stale_to_tenants_and_opens_no_session(tmp_path: Path) -> None:
+    """Their rights may have been taken meanwhile (docs/attacks/2026-12-27-fourth.md)."""
+    path = "/1.0/things?consistency=stale"
+    async with running_member(tmp_path / "member", [RouteSpec("GET", "/1.0/things", whoami)]) as member:
+        pair = client_pair(tmp_path / "clients", "limited")
+        member.database.add_project("blue")
+        member.database.add_certificate(pair.certificate_pem, 1, projects=["blue"])
+        member.gateway.access.refresh()
+        async with member.tls_session(pair) as tenant, member.unix_session() as root:
+            assert (await tenant.get(path)).status == 200
+            member.consensus.quorum = False
+            answers = await tenant.get(path), await root.get(path, headers={"Upgrade": "sftp"}), await root.get(path)
+            assert [answer.status for answer in answers] == [503, 503, 200]
+
+
+def test_the_error_for_a_missing_leader_names_no_ports_and_keys() -> None:
+    assert "(not reachable: 2 (10.0.0.2), 3 (10.0.0.3))" in str(no_leader(cast(Any, Leaderless([]).status())))

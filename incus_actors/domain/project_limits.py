@@ -150,6 +150,11 @@ def _total(project: str, key: str, subjects: Iterable[Subject]) -> int:
     return total
 
 
+def usage(key: str, subjects: Iterable[Subject]) -> int:
+    """Return what they count for under a limit together; who doesn't say how much he is given counts for nothing."""
+    return sum(max(_known("", key, one) for one in (subject, subject.becomes or subject)) for subject in subjects)
+
+
 def _known(project: str, key: str, subject: Subject) -> int:
     """Return how much it is given, 0 if it doesn't say: it is from before there was a limit."""
     try:

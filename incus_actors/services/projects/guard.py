@@ -172,11 +172,9 @@ def _stored(db: Reader, project_id: int, without_image: int = 0) -> list[Subject
     return [*_volumes(db, project_id).values(), *_images(db, project_id, without_image)]
 
 
-def disk_sizes(db: Reader, project: str, instances: Iterable[InstanceRecord]) -> list[tuple[str, str]]:
-    """Return pool and configured size of everything in a project that takes space: of these instances of it, its volumes and images."""
-    row = project_queries.project(db, project)
-    others = [] if row is None else _stored(db, row.id)
-    return [rules.disk_of(subject) for subject in (*map(_subject, instances), *others)]
+def counted(db: Reader, project: project_queries.ProjectRow) -> list[Subject]:
+    """Return all that a project has as its limits count it."""
+    return _as_counted(db, [*_instances(db, project.name).values(), *_stored(db, project.id)])
 
 
 # -- what there may be together ---------------------------------------------------------------------------------------
@@ -187,14 +185,15 @@ def _take(
 ) -> Transaction:
     """Return what the transaction must have with it that makes `new` of `old` beside the `rest`. Raises MemberError if that is too
     much."""
-    shared = storage_queries.shared_pools(db)
-    after, before, others = (
-        [_without_copies(one) if rules.disk_of(one)[0] in shared else one for one in subjects]
-        for subjects in (new, old, rest)
-    )
+    after, before, others = (_as_counted(db, subjects) for subjects in (new, old, rest))
     limits.check_aggregates(project.name, project.config, [*after, *others])
     found = limits.growth(project.name, project.config, after, before, others)
     return transactions.take(project.id, found, project.taken)
+
+
+def _as_counted(db: Reader, subjects: Iterable[Subject]) -> list[Subject]:
+    shared = storage_queries.shared_pools(db)
+    return [_without_copies(one) if rules.disk_of(one)[0] in shared else one for one in subjects]
 
 
 def _without_copies(subject: Subject) -> Subject:

@@ -15,6 +15,7 @@ from incus_actors.consensus.commit import (
     commit,
     until_unchanged,
 )
+from incus_actors.domain import project_limits
 from incus_actors.domain.names import check_plain
 from incus_actors.domain.project_limits import POOL_LIMIT
 from incus_actors.errors import BadRequestError, ForbiddenError, MemberError, NotFoundError
@@ -80,14 +81,14 @@ class ProjectService:
         records = instance_queries.all_of(self._database, projects=[name])
         kinds = [record.type for record in records]
         configs = [record.expanded_config for record in records]
-        disks = project_guard.disk_sizes(self._database, name, records)
+        counted = project_guard.counted(self._database, row)
         networks = sum(entity.kind == "network" for entity in queries.entities(self._database, name))
         usage = {
             "containers": kinds.count("container"),
             "cpu": sum(_cpus(config.get("limits.cpu", "")) for config in configs),
-            "disk": sum(_bytes(size) for _, size in disks),
+            "disk": project_limits.usage("limits.disk", counted),
             "instances": len(kinds),
-            "memory": sum(_bytes(config.get("limits.memory", "")) for config in configs),
+            "memory": project_limits.usage("limits.memory", counted),
             "networks": networks,
             "processes": sum(_number(config.get("limits.processes", "")) for config in configs),
             "virtual-machines": kinds.count("virtual-machine"),
@@ -97,7 +98,7 @@ class ProjectService:
             if key.startswith(POOL_LIMIT):
                 pool = key.removeprefix(POOL_LIMIT)
                 keys[f"disk.{pool}"] = key
-                usage[f"disk.{pool}"] = sum(_bytes(size) for other, size in disks if other == pool)
+                usage[f"disk.{pool}"] = project_limits.usage(key, counted)
         return ProjectState(
             resources={
                 kind: ProjectUsage(limit=_limit(row.config.get(keys[kind], "")), usage=used)

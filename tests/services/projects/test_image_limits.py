@@ -8,6 +8,7 @@ import os
 import pytest
 from instance_kit import machines, until
 
+from incus_actors.domain.project_limits import usage
 from incus_actors.drivers.images import unpack
 from incus_actors.errors import ApiError, MemberError
 from incus_actors.model.caller import Caller
@@ -16,6 +17,7 @@ from incus_actors.model.volumes import VolumesPost
 from incus_actors.services.images import images
 from incus_actors.services.projects import guard
 from incus_actors.state.queries import images as image_queries
+from incus_actors.state.queries.projects import project
 from incus_actors.tasks import spawn
 
 from .test_disk_limits import NOTHING, root
@@ -39,8 +41,8 @@ async def test_images_count_also_when_they_come_together(machine):
 
     assert [FULL in text for text in await together(add(), add(), add())] == [False, True, True]
     await until(lambda: len(list((machine.server.directory / "images").iterdir())) == 1)
-    ((_, size),) = guard.disk_sizes(machine.database, "default", [])
-    assert 600_000 < int(size) < 610_000
+    size = usage("limits.disk", guard.counted(machine.database, project(machine.database, "default")))
+    assert 600_000 < size < 610_000
     with pytest.raises(MemberError, match=FULL):
         await machine.volumes.life.create("local", "default", VolumesPost(name="v", config={"size": "512KiB"}))
     with pytest.raises(MemberError, match=FULL):

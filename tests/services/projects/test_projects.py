@@ -139,3 +139,17 @@ async def test_limits_name_pools_and_groups_that_exist(kit):
     await projects.create(
         ProjectsPost(name="pr1", config={"limits.disk.pool.p": "1GB", "restricted.cluster.groups": "default"})
     )
+
+
+async def test_state_counts_disks_as_the_limit_does(kit):
+    """It said 292 MiB of 3 GiB, and the next volume was refused."""
+    await kit.add_instance("v1")
+    await kit.sql("UPDATE instances SET type = 1")
+    await kit.sql("INSERT INTO instances_devices (id, instance_id, name, type) VALUES (99, 1, 'root', 2)")
+    for key, value in (("path", "/"), ("pool", "p"), ("size", "100MiB"), ("size.state", "50MiB")):
+        await kit.sql(
+            f"INSERT INTO instances_devices_config (instance_device_id, key, value) VALUES (99, '{key}', '{value}')"
+        )
+    assert kit.services.projects.state("default").resources["disk"].usage == 150 << 20
+    await kit.sql("INSERT INTO instances_config (instance_id, key, value) VALUES (1, 'user.actors.ha', 'auto')")
+    assert kit.services.projects.state("default").resources["disk"].usage == 5 * 150 << 20, "its copy, too"

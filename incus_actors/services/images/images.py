@@ -21,7 +21,7 @@ from incus_actors.actors.images.images import FINGERPRINT, FetchImage, Reconcile
 from incus_actors.actors.runtime.ref import AskError
 from incus_actors.actors.runtime.system import ActorSystem
 from incus_actors.actors.storage.uploads import Uploads
-from incus_actors.consensus.commit import Expect, until_unchanged
+from incus_actors.consensus.commit import Expect, decided, until_unchanged
 from incus_actors.domain.image_times import time_of
 from incus_actors.drivers.base import ProgressReport
 from incus_actors.drivers.disk_room import LOOK_EVERY_BYTES
@@ -60,6 +60,7 @@ from incus_actors.state.queries.projects import owner_id
 from incus_actors.state.transactions import images as transactions
 from incus_actors.state.transactions import unchanged
 from incus_actors.state.transactions.images import ImageChange, NewImage
+from incus_actors.tasks import spawn
 
 if TYPE_CHECKING:
     from incus_actors.services.images.publish import PublishService
@@ -220,7 +221,8 @@ class ImageService:
             added = await self._host.images.add(sizes.of(upload.metadata), rootfs, accept=accept, turn=turn)
             try:
                 await self._register(upload, added)
-            except OutcomeUnknownError:  # the row may still come; so it may for who is cancelled
+            except OutcomeUnknownError as error:  # the row may still come; so it may for who is cancelled
+                spawn(self._drop_when_decided(added.files.fingerprint, error), name="an image that may have no row")
                 raise
             except Exception:  # its project may have gone meanwhile: nobody would ever see the files
                 held.close()
@@ -234,6 +236,10 @@ class ImageService:
         for name in upload.aliases:
             self.aliases.created(project, name, fingerprint, caller)
         return fingerprint
+
+    async def _drop_when_decided(self, fingerprint: str, error: OutcomeUnknownError) -> None:
+        await decided(self._host.consensus(), error.proposal_id)
+        await self._drop_unclaimed(fingerprint)
 
     async def _drop_unclaimed(self, fingerprint: str) -> None:
         """Have files removed that have no row, unless somebody else is about to make one."""

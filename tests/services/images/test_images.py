@@ -88,7 +88,7 @@ async def test_the_files_of_an_image_stay_while_its_row_may_come(machine, monkey
         with pytest.raises(NotFoundError, match="Project not found"):
             await machine.image_service.add(upload(unified(), project="gone"))
         assert [path.name for path in directory.iterdir()] == [fingerprint]
-    for end in (OutcomeUnknownError("no answer in time"), asyncio.CancelledError()):
+    for end in (asyncio.CancelledError(), OutcomeUnknownError("no answer in time")):
 
         async def commit(*_arguments, end=end):
             raise end
@@ -97,6 +97,7 @@ async def test_the_files_of_an_image_stay_while_its_row_may_come(machine, monkey
         with pytest.raises(type(end)):
             await machine.image_service.add(upload(unified()))
         assert [path.name for path in directory.iterdir()] == [fingerprint]
+    await until(lambda: not any(directory.iterdir()))  # once it is certain that none comes
 
 
 async def test_few_images_of_tenants_are_read_at_a_time(machine, monkeypatch):

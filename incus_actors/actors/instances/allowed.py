@@ -70,21 +70,21 @@ def waits_for_its_member(host: Host, record: InstanceRecord, *, stopped_for_host
 
 
 def held_keys(host: Host, record: InstanceRecord, *, starting: bool = False) -> dict[str, str | None]:
-    """Return the keys to be set that say what an instance can use, now that it has stopped or was given the limits of `record`.
+    """Return the keys to be set that say what an instance can use, now that it is `starting`, has stopped or was given the limits of `record`.
 
     Its project counts that (services/projects/guard.py). A machine gives memory back only if it likes, and can take it again; a container
     keeps its processes.
     """
     database = host.database()
     project, noted = projects.project(database, record.project), instances.volatile(database, record.id)
-    runs = host.status(record) is not RunStatus.STOPPED
+    runs = starting or host.status(record) is not RunStatus.STOPPED
     found: dict[str, str | None] = {}
     for key, hidden in HELD.items():
         counted = runs and project is not None and project.config.get(key)
         value = record.expanded_config.get(key, "") if counted else ""
         if value and not starting and (record.type, key) in _KEPT:
             value = larger(key, value, noted.get(hidden, ""))
-        if value != noted.get(hidden, ""):
+        if value != noted.get(hidden, "") or (starting and value):  # a stop that is recorded late must not take it away
             found[hidden] = value or None
     return found
 

@@ -224,7 +224,7 @@ class InstanceActor(Actor):
         record = await nics.with_volatile(self._host, self.context.system, record)
         record = await self._with_ids(record)
         await nics.networks_ready(self._host, self.context.system, record)
-        await self._updates.activate(record)
+        await self._updates.before_start(record)
         await self._updates.settle_disk(record)
         spec = self._host.spec(nics.before_start(self._host, record))
         self._host.driver.validate(spec)

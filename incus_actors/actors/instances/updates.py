@@ -59,8 +59,12 @@ class Updates:
             pass
         self.profiles.found(record)
 
-    async def activate(self, record: InstanceRecord) -> None:
-        """Have the volumes mounted that the instance needs. Raises ApiError."""
+    async def before_start(self, record: InstanceRecord) -> None:
+        """Have the volumes mounted that the instance needs, and its project count what it gets: afterwards this member may be cut off, while a
+        profile says less. Raises ApiError."""
+        keys = held_keys(self._host, record, starting=True)
+        if keys and not keys.items() <= queries.volatile(self._host.database(), record.id).items():
+            await self._host.commit(transactions.set_keys(record.id, record.node_id, keys))
         volumes = disks.volumes_of(self._host, record.project, record.expanded_devices)
         for volume in (self._host.volume_of(record), *volumes):
             await self._system().ref(STORAGE_PATH).ask(ActivateVolume(volume), deadline_s=60)

@@ -8,6 +8,7 @@ import os
 import pytest
 from instance_kit import ignore, machines, served, until
 
+from incus_actors.domain.instance_config import HELD
 from incus_actors.domain.instances import ProfileLayer
 from incus_actors.drivers.base import DriverError, RunStatus
 from incus_actors.drivers.instances import InstanceDrivers
@@ -222,3 +223,18 @@ async def test_a_restart_begins_with_the_profiles_of_that_moment(machine) -> Non
         stopping.set()
         assert (await restart)[0] == 200
     assert started == ["64MiB"]
+
+
+async def test_what_an_instance_gets_is_counted_before_it_runs(machine, monkeypatch):
+    """Its member was cut off a moment later, and a profile said less: a project of 1 GiB had two."""
+    await limit(machine, limits__memory="4GiB")
+    noted = []
+
+    async def start(_drivers, _spec):
+        noted.append(machine.config("c1").get(HELD["limits.memory"]))
+        raise DriverError("enough")
+
+    monkeypatch.setattr(InstanceDrivers, "start", start)
+    with pytest.raises(ApiError, match="enough"):
+        await machine.instances.life.change_state("default", "c1", InstanceStatePut(action="start"))
+    assert noted == ["1GiB"]

@@ -61,6 +61,7 @@ class Migrations(Struct, frozen=True):
                 project=project,
                 resources=transfer.resources,
                 run=lambda operation: self._dialled(operation, peer, transfer, way),
+                may_cancel=True,
                 caller=caller,
             )
         sockets = SocketSet((CONTROL, FILES), timeout_s=CONNECT_S, for_strangers=True, of_tenant=caller.limited)

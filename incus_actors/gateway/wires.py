@@ -10,14 +10,11 @@ from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
 from typing import Self
 
-from aiohttp import ClientWebSocketResponse, WSMessage, WSMsgType, web
+from aiohttp import ClientWebSocketResponse, WSMsgType, web
 
 from incus_actors.errors import ApiError
-from incus_actors.tasks import let_others
 
 FRAME_BYTES = 64 << 10
-SHORT_BYTES = 1 << 10  #: a stranger may send thousands at once
-SHORT_AT_ONCE = 16
 _FAILED = 4000  #: the code of a close frame whose text says why
 _REASON_BYTES_MAX = 123  #: what such a frame holds
 
@@ -27,7 +24,6 @@ class WebSocketWire:
 
     def __init__(self, ws: web.WebSocketResponse | ClientWebSocketResponse) -> None:
         self._ws = ws
-        self._short = 0  #: messages, since others had their turn
 
     @asynccontextmanager
     async def telling(self) -> AsyncIterator[Self]:
@@ -49,7 +45,7 @@ class WebSocketWire:
 
     async def receive(self) -> bytes | None:
         """Return some bytes, None at an end. Raises ConnectionError when the other side has gone."""
-        while (message := await self._next()).type in (WSMsgType.PING, WSMsgType.PONG):
+        while (message := await self._ws.receive()).type in (WSMsgType.PING, WSMsgType.PONG):
             if message.type is WSMsgType.PING:
                 await self._ws.pong(message.data)
         if message.type is WSMsgType.BINARY:
@@ -59,11 +55,3 @@ class WebSocketWire:
         if message.type is WSMsgType.CLOSE and message.data == _FAILED:
             raise ConnectionResetError(message.extra)
         raise ConnectionResetError("the other side has closed the connection")
-
-    async def _next(self) -> WSMessage:
-        if self._short == SHORT_AT_ONCE:
-            self._short = 0
-            await let_others()  # before anything is taken: who gives up here has lost nothing
-        message = await self._ws.receive()
-        self._short += message.type is not WSMsgType.BINARY or len(message.data) < SHORT_BYTES
-        return message

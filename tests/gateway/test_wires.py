@@ -5,38 +5,18 @@ from __future__ import annotations
 import asyncio
 from types import SimpleNamespace
 from typing import Any
-from unittest.mock import AsyncMock
+from unittest.mock import AsyncMock, Mock
 
 import pytest
 from aiohttp import WSMsgType, web
 from aiohttp.test_utils import RawTestServer, TestClient
 
+from incus_actors.drivers.images.web import Way, Web
 from incus_actors.errors import NotFoundError
-from incus_actors.gateway import wires
+from incus_actors.gateway.websockets import accept_websocket
 from incus_actors.gateway.wires import WebSocketWire
 from incus_actors.tasks import let_others, spawn
-
-
-async def test_messages_of_a_byte_keep_nobody_waiting() -> None:
-    """What has come already is given without a pause: thousands of them, for each connection."""
-    turns = 0
-
-    async def receive() -> SimpleNamespace:
-        return SimpleNamespace(type=WSMsgType.BINARY, data=b"x")
-
-    async def others() -> None:
-        nonlocal turns
-        while True:
-            await let_others()
-            turns += 1
-
-    socket: Any = SimpleNamespace(receive=receive)
-    wire, waiting = WebSocketWire(socket), spawn(others(), name="others")
-    for _ in range(20 * wires.SHORT_AT_ONCE):
-        assert await wire.receive() == b"x"
-    waiting.cancel()
-    await asyncio.wait([waiting])
-    assert turns >= 18
+from incus_actors.websocket_turns import EMPTY_MAX, SHORT_AT_ONCE
 
 
 async def test_the_other_side_hears_why_it_has_ended() -> None:
@@ -52,9 +32,41 @@ async def test_the_other_side_hears_why_it_has_ended() -> None:
             await WebSocketWire(ws).receive()
 
 
-async def test_pings_are_answered_in_turns() -> None:
-    pings = [SimpleNamespace(type=WSMsgType.PING, data=b"")] * 3 * wires.SHORT_AT_ONCE
-    socket = AsyncMock(**{"receive.side_effect": [*pings, SimpleNamespace(type=WSMsgType.BINARY, data=b"x")]})
-    others = spawn(let_others(), name="others")
-    assert await WebSocketWire(socket).receive() == b"x"
-    assert (socket.pong.await_count, others.done()) == (len(pings), True)
+async def test_pings_are_answered() -> None:
+    ping = SimpleNamespace(type=WSMsgType.PING, data=b"")
+    socket = AsyncMock(**{"receive.side_effect": [ping, SimpleNamespace(type=WSMsgType.BINARY, data=b"x")]})
+    assert (await WebSocketWire(socket).receive(), socket.pong.await_count) == (b"x", 1)
+
+
+@pytest.mark.parametrize("floods", ["server", "client"])
+@pytest.mark.parametrize("message", [b"x", b""])
+async def test_what_nobody_has_read_keeps_nobody_waiting_when_it_closes(floods: str, message: bytes) -> None:
+    """Eight sources of a pull held the event loop for ten seconds; and a core for minutes, with messages that said nothing."""
+    count, sent, closed = 4 * EMPTY_MAX, asyncio.Event(), asyncio.Event()
+    taken: list[int] = []  #: messages, in each turn of the loop
+
+    async def flood(ws: Any) -> None:
+        for _ in range(count):
+            await ws.send_bytes(message)
+        await ws.send_frame(b"\3\xe8", WSMsgType.CLOSE)
+        sent.set()
+        await closed.wait()
+
+    async def close(ws: Any) -> None:
+        await sent.wait()
+        messages = ws._reader._messages
+        ws._reader._messages = Mock(wraps=messages, read=(read := AsyncMock(side_effect=messages.read)))
+        closing = spawn(ws.close(), name="closing")
+        while not closing.done():
+            await let_others()
+            taken.append(read.await_count - sum(taken))
+        closed.set()
+
+    async def serve(request: Any) -> web.WebSocketResponse:
+        await (flood if floods == "server" else close)(ws := await accept_websocket(request))
+        return ws
+
+    async with RawTestServer(serve) as server, Web().websocket(str(server.make_url("/")), Way()) as ws:
+        await (close if floods == "server" else flood)(ws)
+    assert max(taken) <= SHORT_AT_ONCE + 1
+    assert sum(taken) > count if message else sum(taken) < count / 2

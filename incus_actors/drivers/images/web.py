@@ -13,7 +13,7 @@ import socket
 import ssl
 import zlib
 from collections.abc import AsyncIterator, Callable, Mapping
-from contextlib import asynccontextmanager
+from contextlib import asynccontextmanager, suppress
 from functools import cache, partial
 from http.client import HTTPResponse
 from ipaddress import IPv4Address, IPv6Address, ip_address, ip_network
@@ -34,9 +34,11 @@ from incus_actors.drivers.images.pulled import WebError as WebError
 from incus_actors.errors import ForbiddenError
 from incus_actors.short_socket import TENANT_MESSAGE_BYTES_MAX, ShortSocket
 from incus_actors.tasks import let_others
+from incus_actors.websocket_turns import ClientInTurns
 
 REDIRECTS_MAX = 5
 GOODBYE_S = 0.5  #: Incus servers don't answer the end of a websocket
+CLOSING_S = 3.0  #: whatever they send instead
 SMALL_S = 60.0  #: for a whole document that fits in memory
 ATTEMPTS_MAX = 5  #: in a row, without a new byte
 SLOWEST_BYTES_S = 1024  #: on average, after the first minute
@@ -220,16 +222,22 @@ class Web(Struct, frozen=True):
         connector = aiohttp.TCPConnector(socket_factory=connect, resolver=Names(way.tenant), force_close=True)
         timeout = aiohttp.ClientTimeout(total=None, sock_connect=CONNECT_S)
         shown = url.partition("?")[0]  # the rest is a secret
-        async with aiohttp.ClientSession(connector=connector, timeout=timeout, headers=self.headers) as session:
+        async with aiohttp.ClientSession(
+            connector=connector, timeout=timeout, headers=self.headers, ws_response_class=ClientInTurns
+        ) as session:
             try:
                 timeout_ = aiohttp.ClientWSTimeout(ws_close=GOODBYE_S)
                 tls = await asyncio.to_thread(_tls, way)
                 most = TENANT_MESSAGE_BYTES_MAX if way.confined else MESSAGE_BYTES_MAX
-                ws = await session.ws_connect(url, ssl=tls, max_msg_size=most, timeout=timeout_, autoping=False)
+                async with asyncio.timeout(SMALL_S):
+                    ws = await session.ws_connect(url, ssl=tls, max_msg_size=most, timeout=timeout_, autoping=False)
             except _FAILURES as error:
                 raise WebError(f'Get "{shown}": {reason(error)}') from error
-            async with ws:
+            try:
                 yield ws
+            finally:
+                with suppress(TimeoutError):  # aiohttp's time begins anew with each message that isn't the last
+                    await asyncio.wait_for(ws.close(), CLOSING_S)
 
     # --- connections ------------------------------------------------------------------------------------------------
 

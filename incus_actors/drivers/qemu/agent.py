@@ -26,6 +26,7 @@ from incus_actors.errors import BadRequestError
 from incus_actors.pacing import Pace, PacedSocket
 from incus_actors.short_socket import READ_BYTES
 from incus_actors.tasks import let_others, spawn
+from incus_actors.websocket_turns import ClientInTurns
 
 if TYPE_CHECKING:
     from aiohttp.client import ClientTimeout
@@ -68,27 +69,6 @@ class _Answers(ResponseHandler):
             self.abort()
         else:
             super().feed_data(data, size)
-
-
-class _InTurns:
-    """The messages of a websocket, one in each turn of the event loop. Also those that aiohttp keeps to itself: pings, pongs, and all
-    that comes while it closes."""
-
-    def __init__(self, messages: Any) -> None:
-        self._messages = messages
-
-    def __getattr__(self, name: str) -> Any:
-        return getattr(self._messages, name)
-
-    async def read(self) -> Any:
-        await let_others()
-        return await self._messages.read()
-
-
-class _Websocket(aiohttp.ClientWebSocketResponse):
-    def __init__(self, reader: Any, *arguments: Any, **named: Any) -> None:
-        in_turns: Any = _InTurns(reader)
-        super().__init__(in_turns, *arguments, **named)
 
 
 class AgentConnector(aiohttp.BaseConnector):
@@ -210,7 +190,7 @@ class Agent:
                 timeout=timeout,
                 auto_decompress=False,
                 cookie_jar=aiohttp.DummyCookieJar(),
-                ws_response_class=_Websocket,
+                ws_response_class=ClientInTurns,
                 max_headers=_HEADERS_MAX,
             )
         if self._idle is not None:

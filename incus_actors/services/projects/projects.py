@@ -90,7 +90,7 @@ class ProjectService:
             "instances": len(kinds),
             "memory": project_limits.usage("limits.memory", counted),
             "networks": networks,
-            "processes": sum(_number(config.get("limits.processes", "")) for config in configs),
+            "processes": project_limits.usage("limits.processes", counted),
             "virtual-machines": kinds.count("virtual-machine"),
         }
         keys = {kind: f"limits.{kind}" for kind in usage}

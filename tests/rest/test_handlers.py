@@ -15,8 +15,7 @@ PLUMBING = {"request", "response", "ws", "body", "forwarder"}
 #: Handlers that wait for more than one thing, and why.
 EXCEPTIONS = {
     "get_sftp": "the connection itself is handed to the helper that serves the files",
-    "wait_operation": "operations are the gateway's own: no service knows them",
-    "connect_socket": "as wait_operation",
+    "connect_socket": "websockets of operations are the gateway's own: no service knows them",
 }
 
 

@@ -9,7 +9,7 @@ from __future__ import annotations
 import time
 from typing import Any, Final
 
-from aiohttp import ClientWebSocketResponse, WSMessage, WSMsgType
+from aiohttp import ClientWebSocketResponse, WSMessage, WSMsgType, web
 
 from incus_actors.tasks import let_others
 
@@ -24,8 +24,9 @@ EMPTY_PER_S: Final = 10
 class InTurns:
     """Stands in for aiohttp's queue of the messages that have come."""
 
-    def __init__(self, messages: Any) -> None:
+    def __init__(self, messages: Any, singly: bool) -> None:
         self._messages = messages
+        self._singly = singly
         self._since_s = time.monotonic()
         self._short = 0  #: since others had their turn
         self._empty = 0
@@ -37,7 +38,7 @@ class InTurns:
         """Return the next one. Raises what aiohttp's does, and ConnectionError, at which aiohttp closes, if too many have said nothing."""
         if self._empty > EMPTY_MAX + EMPTY_PER_S * (time.monotonic() - self._since_s):
             raise ConnectionAbortedError("the other side sends nothing but empty messages")
-        if self._short == SHORT_AT_ONCE:
+        if self._singly or self._short == SHORT_AT_ONCE:
             self._short = 0
             await let_others()  # before anything is taken: who gives up here has lost nothing
         message: WSMessage = await self._messages.read()
@@ -46,9 +47,7 @@ class InTurns:
         return message
 
 
-class ClientInTurns(ClientWebSocketResponse):
-    """For `ws_response_class` of a session."""
-
-    def __init__(self, reader: Any, *arguments: Any, **named: Any) -> None:
-        in_turns: Any = InTurns(reader)
-        super().__init__(in_turns, *arguments, **named)
+def read_in_turns(ws: ClientWebSocketResponse | web.WebSocketResponse, *, singly: bool = False) -> None:
+    """Have an open websocket read so from now on; `singly`: one message in a turn, however long it is."""
+    in_turns: Any = InTurns(ws._reader, singly)  # noqa: SLF001 - aiohttp has no other way to what it reads by itself
+    ws._reader = in_turns  # noqa: SLF001

@@ -14,12 +14,16 @@ from urllib.parse import urlencode
 
 import aiohttp
 
+from incus_actors import lazy
 from incus_actors.drivers.rsync import Wire
 from incus_actors.errors import MemberError, MemberUnreachableError
 from incus_actors.gateway.forwarding import NOT_READY
 from incus_actors.gateway.wires import WebSocketWire
 from incus_actors.memory import streaming
 from incus_actors.services.storage.streams import SUMS, StreamRequest
+
+with lazy.imports():
+    from incus_actors.websocket_turns import read_in_turns
 
 if TYPE_CHECKING:
     from incus_actors.gateway.forwarding import Forwarder
@@ -80,6 +84,7 @@ class MemberVolumes:
             ws = await self._forwarder.session().ws_connect(url, ssl=tls, max_msg_size=0, heartbeat=ping_s)
         except (aiohttp.ClientError, TimeoutError, OSError) as error:
             raise MemberUnreachableError(NOT_READY, remedy=repr(error)) from error
+        read_in_turns(ws)
         async with ws:
             yield WebSocketWire(ws)
 

@@ -15,7 +15,6 @@ import math
 import secrets
 import time
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterable
-from typing import Any
 
 import msgspec
 from aiohttp import WSCloseCode, WSMsgType, hdrs, web
@@ -27,7 +26,7 @@ from incus_actors.gateway.silence import all_sent, is_backed_up
 from incus_actors.memory import untie
 from incus_actors.short_socket import TENANT_MESSAGE_BYTES_MAX
 from incus_actors.tasks import spawn
-from incus_actors.websocket_turns import InTurns
+from incus_actors.websocket_turns import read_in_turns
 
 _log = logging.getLogger(__name__)
 
@@ -43,11 +42,6 @@ MESSAGE_BYTES_MAX = 16 << 20
 
 class _Socket(web.WebSocketResponse):
     """Answers a close frame without a code in kind, as Incus does: its web page shows an error for any other answer."""
-
-    def read_in_turns(self) -> None:
-        """From now on, once it is prepared."""
-        in_turns: Any = InTurns(self._reader)
-        self._reader = in_turns
 
     async def close(self, *, code: int = WSCloseCode.OK, message: bytes = b"", drain: bool = True) -> bool:
         """See aiohttp, which has no way to leave the code out: its own frame finds the connection closed."""
@@ -70,7 +64,7 @@ async def accept_websocket(request: web.Request, most_bytes: int = MESSAGE_BYTES
         most_bytes = min(most_bytes, TENANT_MESSAGE_BYTES_MAX)
     ws = _Socket(compress=False, max_msg_size=most_bytes, timeout=LINGER_S)
     await ws.prepare(request)
-    ws.read_in_turns()
+    read_in_turns(ws)
     return ws
 
 

@@ -34,7 +34,7 @@ from incus_actors.drivers.images.pulled import WebError as WebError
 from incus_actors.errors import ForbiddenError
 from incus_actors.short_socket import TENANT_MESSAGE_BYTES_MAX, ShortSocket
 from incus_actors.tasks import let_others
-from incus_actors.websocket_turns import ClientInTurns
+from incus_actors.websocket_turns import read_in_turns
 
 REDIRECTS_MAX = 5
 GOODBYE_S = 0.5  #: Incus servers don't answer the end of a websocket
@@ -222,9 +222,7 @@ class Web(Struct, frozen=True):
         connector = aiohttp.TCPConnector(socket_factory=connect, resolver=Names(way.tenant), force_close=True)
         timeout = aiohttp.ClientTimeout(total=None, sock_connect=CONNECT_S)
         shown = url.partition("?")[0]  # the rest is a secret
-        async with aiohttp.ClientSession(
-            connector=connector, timeout=timeout, headers=self.headers, ws_response_class=ClientInTurns
-        ) as session:
+        async with aiohttp.ClientSession(connector=connector, timeout=timeout, headers=self.headers) as session:
             try:
                 timeout_ = aiohttp.ClientWSTimeout(ws_close=GOODBYE_S)
                 tls = await asyncio.to_thread(_tls, way)
@@ -233,6 +231,7 @@ class Web(Struct, frozen=True):
                     ws = await session.ws_connect(url, ssl=tls, max_msg_size=most, timeout=timeout_, autoping=False)
             except _FAILURES as error:
                 raise WebError(f'Get "{shown}": {reason(error)}') from error
+            read_in_turns(ws)
             try:
                 yield ws
             finally:

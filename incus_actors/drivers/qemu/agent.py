@@ -26,7 +26,7 @@ from incus_actors.errors import BadRequestError
 from incus_actors.pacing import Pace, PacedSocket
 from incus_actors.short_socket import READ_BYTES
 from incus_actors.tasks import let_others, spawn
-from incus_actors.websocket_turns import ClientInTurns
+from incus_actors.websocket_turns import read_in_turns
 
 if TYPE_CHECKING:
     from aiohttp.client import ClientTimeout
@@ -190,7 +190,6 @@ class Agent:
                 timeout=timeout,
                 auto_decompress=False,
                 cookie_jar=aiohttp.DummyCookieJar(),
-                ws_response_class=ClientInTurns,
                 max_headers=_HEADERS_MAX,
             )
         if self._idle is not None:
@@ -236,9 +235,11 @@ class Agent:
         _, session = self._opened()
         try:
             async with asyncio.timeout(ANSWER_S):
-                return await session.ws_connect(f"http://agent{path}", max_msg_size=MESSAGE_BYTES_MAX)
+                ws = await session.ws_connect(f"http://agent{path}", max_msg_size=MESSAGE_BYTES_MAX)
         except (aiohttp.ClientError, OSError, TimeoutError) as error:
             raise BadRequestError(MISSING) from error
+        read_in_turns(ws, singly=True)
+        return ws
 
     async def upgraded(self, path: str, protocol: str) -> tuple[asyncio.StreamReader, asyncio.StreamWriter]:
         """Return a connection that speaks another protocol from now on. Raises BadRequestError MISSING, DriverError."""

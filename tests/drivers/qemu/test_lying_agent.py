@@ -32,7 +32,6 @@ from incus_actors.drivers.qemu.files import MachineFiles, Sftp
 from incus_actors.errors import BadRequestError
 from incus_actors.pacing import READ_BYTES, Pace, PacedSocket
 from incus_actors.tasks import let_others, spawn
-from incus_actors.websocket_turns import SHORT_AT_ONCE
 
 Says = Callable[[asyncio.StreamReader, asyncio.StreamWriter], Awaitable[None]]
 OK = b"HTTP/1.1 200 OK\r\nContent-Type: application/json\r\n"
@@ -208,7 +207,7 @@ async def test_short_messages_keep_nobody_waiting(frame: bytes, closes: bool, tm
         while not reading.done():
             await let_others()
             turns += 1
-    assert turns >= 300 // SHORT_AT_ONCE
+    assert turns >= 300
 
 
 async def test_a_long_message_is_not_waited_for(tmp_path: Path) -> None:

@@ -17,6 +17,7 @@ from incus_actors.actors.runtime.system import ActorSystem
 from incus_actors.domain.networks.networks import slaac_address
 from incus_actors.domain.project_rules import network_allowed
 from incus_actors.errors import ApiError, MemberError
+from incus_actors.model.caller import Caller
 from incus_actors.model.config_values import is_true
 from incus_actors.model.network_keys import dhcp_enabled
 from incus_actors.model.network_values import address_of, is_hwaddr, subnet_of
@@ -113,9 +114,12 @@ class NetworkLeases:
             _log.info("member %d doesn't tell the leases of network %s: %s", member_id, name, error)
             return []
 
-    async def allocations(self, projects: Iterable[str] | None, *, forwards: bool = True) -> list[NetworkAllocation]:
-        """Return the addresses of networks and instances of some projects, or of all (None). `forwards`: theirs too, which only administrators
-        may list. Raises NotFoundError."""
+    async def allocations(
+        self, projects: Iterable[str] | None, caller: Caller | None = None
+    ) -> list[NetworkAllocation]:
+        """Return the addresses of networks and instances of some projects, or of all (None). Those of forwards only for who may list
+        them: no tenant. Raises NotFoundError."""
+        forwards = caller is None or not caller.limited
         if projects is None:
             return await self._allocations(None, forwards)
         return [entry for project in sorted(projects) for entry in await self._allocations(project, forwards)]

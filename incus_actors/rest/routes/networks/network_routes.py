@@ -129,4 +129,4 @@ async def get_allocations(request: web.Request) -> web.StreamResponse:
     """GET the addresses in use."""
     leases = gateway(request).services.network_leases
     projects = caller(request).projects if flag(request, "all-projects") else (project_of(request),)
-    return sync(await leases.allocations(projects, forwards=not caller(request).limited))
+    return sync(await leases.allocations(projects, caller(request)))

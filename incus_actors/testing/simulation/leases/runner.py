@@ -81,7 +81,7 @@ def _run_chunk(seeds: Sequence[int], chaos_ms: int) -> list[Found]:
     try:
         for seed in seeds:
             found.append(run_seed(seed, chaos_ms=chaos_ms))
-            gc.collect()
+            gc.collect(0)  # all that the seed has made is young; the modules are not gone through again
     finally:
         gc.enable()
     return found

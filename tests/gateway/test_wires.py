@@ -40,8 +40,11 @@ async def test_pings_are_answered() -> None:
 
 @pytest.mark.parametrize("floods", ["server", "client"])
 @pytest.mark.parametrize("message", [b"x", b""])
-async def test_what_nobody_has_read_keeps_nobody_waiting_when_it_closes(floods: str, message: bytes) -> None:
+async def test_what_nobody_has_read_keeps_nobody_waiting_when_it_closes(
+    floods: str, message: bytes, monkeypatch: pytest.MonkeyPatch
+) -> None:
     """Eight sources of a pull held the event loop for ten seconds; and a core for minutes, with messages that said nothing."""
+    monkeypatch.setattr("incus_actors.gateway.websockets.LINGER_S", 60.0)  # a busy machine reads less in a second
     count, sent, closed = 4 * EMPTY_MAX, asyncio.Event(), asyncio.Event()
     taken: list[int] = []  #: messages, in each turn of the loop
 

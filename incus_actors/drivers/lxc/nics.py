@@ -15,6 +15,8 @@ from pathlib import Path
 from typing import Any, Final, Protocol
 from weakref import WeakValueDictionary
 
+from incus_actors import lazy
+from incus_actors.domain.networks.networks import slaac_address
 from incus_actors.domain.networks.nic_filters import SHARED
 from incus_actors.drivers.base import DriverError, InstanceSpec
 from incus_actors.drivers.lxc import device_notes, routed
@@ -32,6 +34,9 @@ from incus_actors.drivers.networks.network_helper import NetworkHelper
 from incus_actors.drivers.networks.nic_tables import IFB, OWNER, PROJECT, filters_of, nic_rules, rates_bytes, table_of
 from incus_actors.model.config_values import is_true
 from incus_actors.model.network_values import items, parse_address, parse_hwaddr, parse_network
+
+with lazy.imports():
+    from incus_actors.drivers.networks import links
 
 log = logging.getLogger(__name__)
 
@@ -145,6 +150,18 @@ async def _as_it_was(helper: NetworkHelper, nic: Nic) -> dict[str, str]:
     return {"was.hwaddr": str(found["hwaddr"]), "was.mtu": str(found["mtu"])}
 
 
+async def _check_not_the_bridge(nic: Nic) -> None:
+    """Raise DriverError if a stranger has the MAC address of his bridge, or the one that its link-local address was made of: the rules let
+    him say what is made of his own, so he would speak as everybody's router."""
+    if SHARED not in nic or "hwaddr" not in nic:
+        return
+    await links.look()
+    bridge = {link.index: link.hwaddr for link in links.links() if link.name == nic["parent"]}
+    own = slaac_address(parse_network("fe80::/64"), nic["hwaddr"])
+    if nic["hwaddr"] in bridge.values() or any(one.index in bridge and one.address == own for one in links.addresses()):
+        raise DriverError(f'MAC address "{nic["hwaddr"]}" belongs to the network itself: choose another "hwaddr"')
+
+
 async def prepare(helper: NetworkHelper, spec: InstanceSpec) -> None:
     """Before an instance starts: record its nics, make the pairs that a container gets one end of, or what a machine's nics
     end in. Raises DriverError."""
@@ -158,6 +175,7 @@ async def _prepare(helper: NetworkHelper, spec: InstanceSpec) -> None:
     note(spec, nics)
     for name, nic in nics.items():
         try:
+            await _check_not_the_bridge(nic)
             was = await _as_it_was(helper, nic)
             if was:
                 nics[name] = {**nic, **was}
@@ -265,6 +283,7 @@ async def _plug(helper: NetworkHelper, spec: InstanceSpec, hands: Hands) -> None
             continue
         try:
             if name not in there:
+                await _check_not_the_bridge(nic)
                 was = await _as_it_was(helper, nic)
                 await _give(helper, hands, spec, there, name, nic)
                 before = there[name] = {**_made(nic), **was, OWNER: nic[OWNER], _PLUGGED: "1"}

@@ -60,6 +60,25 @@ async def test_his_ifb_is_there_while_he_is_a_stranger(lxc_machine: Machine) -> 
         assert ifbs() == 0
 
 
+async def test_he_cannot_have_the_mac_address_of_the_bridge(lxc_machine: Machine) -> None:
+    """He said in its name that it was no router, and his neighbours had no way out."""
+    was, now, own = (f"10:66:6a:00:00:0{number}" for number in (1, 2, 3))
+    with namespace():
+        ip("link", "add", "br0", "address", now, "up", "type", "bridge")
+        ip("address", "add", "fe80::1266:6aff:fe00:1/64", "dev", "br0")  # the kernel keeps it when the MAC changes
+        made, nic = await lxc_machine.create("g1-router"), {"type": "nic", "nictype": "bridged", "parent": "br0"}
+        *taken, free = (
+            replace(made, devices={"eth0": {**nic, "shared": "none", "hwaddr": one}}) for one in (was, now, own)
+        )
+        lxc_machine.specs[:] = [free]
+        for give in (lxc_machine.driver.start, lxc_machine.driver.update_devices):
+            for spec in taken:
+                with pytest.raises(DriverError, match="belongs to the network itself"):
+                    await give(spec)
+            await give(free)
+        await lxc_machine.driver.stop(free, force=True)
+
+
 async def test_he_ends_his_container_while_its_nics_change(
     lxc_machine: Machine, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -27,6 +27,12 @@ from incus_actors.drivers.base import DriverError, exit_code_of
 _log = logging.getLogger(__name__)
 
 _HELPERS = Path(__file__).parent / "helpers"
+#: Runs a file as Python does, but for compiling it each time: that takes up to 20 ms, and a MiB that is never given back.
+#: The loader is that of importlib.machinery, whose import alone takes a millisecond
+_AS_SCRIPT = (
+    "import sys; from _frozen_importlib_external import SourceFileLoader; del sys.argv[0]; __file__ = sys.argv[0];"
+    " exec(SourceFileLoader(__name__, __file__).get_code(__name__))"
+)
 _ENVIRONMENT_KEPT = ("PATH", "INCUS_ACTORS_TEST_DELAY")
 MESSAGE_LIMIT_BYTES = 8 << 20
 FAREWELL_S: Final = 5.0  #: a helper has to end by itself
@@ -58,15 +64,8 @@ def decode_fields(body: bytes) -> list[Field]:
 
 
 def helper_argv(name: str, *arguments: str) -> list[str]:
-    """Return the command of a helper: isolated, without site-packages (9 ms instead of 20)."""
-    return [sys.executable, "-I", "-S", "-B", str(_HELPERS / f"{name}.py"), *arguments]
-
-
-def compiled_helper_argv(name: str, *arguments: str) -> list[str]:
-    """Return the command of a helper that has a `main`. It is imported, so its bytecode is used: compiling it would take some milliseconds, and
-    a MiB that is never given back."""
-    code = f"import sys; sys.path.append({str(_HELPERS)!r}); import {name}; {name}.main()"
-    return [sys.executable, "-I", "-S", "-B", "-c", code, *arguments]
+    """Return the command of a helper: isolated, without site-packages (9 ms instead of 20), from its bytecode."""
+    return [sys.executable, "-I", "-S", "-B", "-c", _AS_SCRIPT, str(_HELPERS / f"{name}.py"), *arguments]
 
 
 class Watched:

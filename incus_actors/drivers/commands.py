@@ -21,7 +21,7 @@ from typing import BinaryIO, Self
 from msgspec import Struct
 
 from incus_actors.drivers.base import DriverError
-from incus_actors.drivers.child import Child, compiled_helper_argv, helper_argv, readable, writable
+from incus_actors.drivers.child import Child, helper_argv, readable, writable
 from incus_actors.tasks import spawn
 
 _SBIN = "/usr/local/sbin:/usr/sbin:/sbin"  #: not in everybody's PATH, and half of what we need is there
@@ -49,7 +49,7 @@ class Within(Struct, frozen=True):
 
     def around(self, argv: Sequence[str]) -> list[str]:
         """Return the command that runs another one like this. Who isn't root has nothing that must be kept from them."""
-        return list(argv) if os.geteuid() != 0 else compiled_helper_argv("confine_helper", *self.words(argv))
+        return list(argv) if os.geteuid() != 0 else helper_argv("confine_helper", *self.words(argv))
 
     def words(self, argv: Sequence[str]) -> list[str]:
         """Return what confine_helper.py is told to run a command like this."""

@@ -2,8 +2,10 @@ from __future__ import annotations
 
 import asyncio
 import os
+import py_compile
 import socket
 import subprocess
+from pathlib import Path
 
 import pytest
 
@@ -81,6 +83,15 @@ async def test_a_helper_that_hangs_is_killed() -> None:
 
 def test_helpers_are_isolated() -> None:
     assert helper_argv("x", "y")[1:4] == ["-I", "-S", "-B"]
+
+
+def test_a_helper_is_a_script_that_is_not_compiled_again(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("incus_actors.drivers.child._HELPERS", tmp_path)
+    file = tmp_path / "x.py"
+    file.write_text("import sys; print(__name__, __file__, *sys.argv)")
+    py_compile.compile(str(file), invalidation_mode=py_compile.PycInvalidationMode.UNCHECKED_HASH)
+    file.write_text("")
+    assert subprocess.check_output(helper_argv("x", "y"), text=True) == f"__main__ {file} {file} y\n"
 
 
 async def test_who_is_left_behind_counts_until_its_end_and_is_forgotten_then(monkeypatch: pytest.MonkeyPatch) -> None:

@@ -206,3 +206,7 @@ def run(words: "list[str]") -> int:
 def main() -> None:
     """Be what `run` is told by the command line."""
     sys.exit(run(sys.argv[1:]))
+
+
+if __name__ == "__main__":
+    main()

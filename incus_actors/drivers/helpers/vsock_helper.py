@@ -417,3 +417,7 @@ def main() -> None:
         return  # QEMU has gone, or never came
     except (BrokenMachineError, IndexError, ValueError, TypeError, ZeroDivisionError, struct.error) as error:
         sys.exit(f"the virtual socket in {sys.argv[1]} ends: {error!r}")  # its log is the daemon's
+
+
+if __name__ == "__main__":
+    main()

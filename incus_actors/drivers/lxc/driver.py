@@ -34,7 +34,7 @@ from incus_actors.drivers.base import (
     RunStatus,
     StopTimeoutError,
 )
-from incus_actors.drivers.child import compiled_helper_argv, run_helper
+from incus_actors.drivers.child import helper_argv, run_helper
 from incus_actors.drivers.file_access import Command, FileHelper, FileHelpers
 from incus_actors.drivers.instance_directories import remove_directories, rename_directories
 from incus_actors.drivers.lxc import liblxc, notify
@@ -74,7 +74,7 @@ class LxcDriver:
         self._rebooting: dict[Path, tuple[RunningContainer, asyncio.Task[None]]] = {}
         self._leaving: dict[Path, asyncio.Task[None]] = {}  #: containers that have ended, and are being tidied up after
         self._extension = liblxc.extension_directory()
-        self._forks = lazy.built(Forks, compiled_helper_argv("lxc_helper", "forks", str(self._extension)))
+        self._forks = lazy.built(Forks, helper_argv("lxc_helper", "forks", str(self._extension)))
         self._starter = lazy.built(Starter, self._host, self._helper, self._forks)
         self._files = lazy.built(FileHelpers)
         self._consoles = lazy.built(lambda: lxc_access.Consoles(self._extension))

@@ -11,7 +11,7 @@ import subprocess
 from pathlib import Path
 
 from incus_actors.drivers.base import DriverError
-from incus_actors.drivers.child import compiled_helper_argv
+from incus_actors.drivers.child import helper_argv
 from incus_actors.drivers.processes import boot_id
 
 #: Run by liblxc's monitor at the very end. liblxc 5.0 would restart a rebooting container itself, but without
@@ -42,7 +42,7 @@ def extension_directory() -> Path | None:
 def version(extension: Path) -> str:
     """Return liblxc's version, asked in a helper (10 ms). Raises DriverError if it does not load."""
     done = subprocess.run(
-        compiled_helper_argv("lxc_helper", "version", str(extension), "0"),
+        helper_argv("lxc_helper", "version", str(extension), "0"),
         capture_output=True,
         text=True,
         timeout=10,

@@ -21,7 +21,7 @@ from typing import TYPE_CHECKING, Any, Final
 from incus_actors import lazy
 from incus_actors.drivers import processes
 from incus_actors.drivers.base import DriverError
-from incus_actors.drivers.child import Child, compiled_helper_argv
+from incus_actors.drivers.child import Child, helper_argv
 from incus_actors.drivers.qemu.layout import PORT
 from incus_actors.drivers.qemu.monitor import ask
 from incus_actors.drivers.qemu.tree import read
@@ -62,7 +62,7 @@ async def begin(run: Path) -> Child:
     ours, theirs = os.pipe()
     try:
         try:
-            argv = compiled_helper_argv("vsock_helper", str(run), str(CID), str(definition.AGENT_PORT), str(theirs))
+            argv = helper_argv("vsock_helper", str(run), str(CID), str(definition.AGENT_PORT), str(theirs))
             child = Child(argv, pass_fds=(theirs,))
         finally:
             os.close(theirs)

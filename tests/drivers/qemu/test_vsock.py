@@ -15,7 +15,7 @@ from pathlib import Path
 
 import pytest
 
-from incus_actors.drivers.child import compiled_helper_argv
+from incus_actors.drivers.child import helper_argv
 
 SIZE, USER, PART = 8, 1 << 32, 4096  # buffers of a ring; where QEMU has the memory; bytes of a buffer
 HEAD = struct.Struct("<QQIIIHHIII")
@@ -55,7 +55,7 @@ class Machine:
 
     def __init__(self, directory: Path) -> None:
         ready, told = os.pipe()
-        argv = compiled_helper_argv("vsock_helper", str(directory), "3", "8443", str(told))
+        argv = helper_argv("vsock_helper", str(directory), "3", "8443", str(told))
         self.device = subprocess.Popen(argv, pass_fds=(told,), stderr=subprocess.PIPE)
         os.close(told)
         assert os.read(ready, 1) == b""

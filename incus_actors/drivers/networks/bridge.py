@@ -66,6 +66,7 @@ class NetworkDriver:
         self.digest = hashlib.sha256(str(directory.resolve()).encode()).hexdigest()[:10]
         self.mark = f"incus-actors {self.digest}"
         self.helper = NetworkHelper() if helper is None else helper
+        self._reserved: dict[str, dict[str, str]] = {}  #: by network: what the kernel was told of static addresses
 
     def availability(self) -> Availability:
         """Return whether managed networks work here; looks, changes nothing."""
@@ -151,14 +152,24 @@ class NetworkDriver:
         await self._watch_tenants(spec)
 
     async def _watch_tenants(self, spec: NetworkSpec) -> None:
-        leases = [(lease.address, lease.hwaddr) for lease in self.leases(spec.name) if lease.hwaddr]
+        given = self.leases(spec.name)
+        leases = [(lease.address, lease.hwaddr) for lease in given if lease.hwaddr]
+        reserved = dnsmasq.reservations(spec.hosts.values(), given)
         table = nft.table_name(self.digest, spec.name)
         counted = nft.connections(table, spec.name, spec.config, nft.connections_share())
         known = nft.owners(table, spec.name, spec.config, leases) + nft.stations(table, spec.name, spec.config)
         try:
-            await nft.load(known + counted)
+            await nft.load(known + nft.reserve(table, reserved) + counted)
+            self._reserved[spec.name] = reserved
         except DriverError as error:  # an old nft; who has no tenants misses nothing
             log.warning("tenants on network %s can take others' addresses and connections: %s", spec.name, error)
+
+    async def _reserve(self, spec: NetworkSpec) -> None:
+        """Tell the bridge's rules of static addresses, if it has such rules and they know others. Raises DriverError."""
+        reserved = dnsmasq.reservations(spec.hosts.values(), self.leases(spec.name))
+        if self._reserved.get(spec.name, reserved) != reserved:
+            await nft.load(nft.reserve(nft.table_name(self.digest, spec.name), reserved))
+            self._reserved[spec.name] = reserved
 
     async def _ensure_parent(self, spec: NetworkSpec) -> None:
         parent = spec.config.get("parent", "")
@@ -184,6 +195,7 @@ class NetworkDriver:
         """Remove all that we have made for a network of this name. Idempotent. Raises DriverError."""
         directory = self.directory_of(name)
         state = _read_state(directory)
+        self._reserved.pop(name, None)
         await Dnsmasq(directory).stop()
         if state.get("vlan"):
             await self.helper.call("link_down", {"name": state["vlan"], "mark": self.mark})
@@ -260,7 +272,8 @@ class NetworkDriver:
         if address := address_of(spec.config.get("ipv4.address")):
             try:
                 process.free_addresses(spec.name, address)
-            except DriverError as error:  # they run out by themselves
+                await self._reserve(spec)
+            except DriverError as error:  # leases run out by themselves; a table that is lost is made again with all
                 log.warning("network %s: %s", spec.name, error)
         return True
 

@@ -49,6 +49,7 @@ _LEFT_S: Final = 600.0  #: a nic that has been taken out of the hosts may be the
 _RAW: Final = "dnsmasq.raw"
 _READY: Final = "dnsmasq.pid"
 _HOST_FILE = re.compile(r"[A-Za-z0-9_.-]{1,200}\Z")
+_IPV4: Final = re.compile(r"[0-9]+(\.[0-9]+){3}")
 #: What dnsmasq reads as an order, or as the time of a lease, where a host's name stands.
 _NO_NAME = re.compile(r"infinite|ignore|[0-9]*[smhdwSMHDW]?")
 
@@ -186,6 +187,18 @@ class Lease(Struct, frozen=True):
     def claimed_hwaddr(self) -> str:
         """The MAC address that the DUID is made of, "" if it is made of something else."""
         return self.duid[-17:] if self.duid.startswith(_DUID_OF_HWADDR) else ""
+
+
+def reservations(hosts: Iterable[str], leases: Iterable[Lease]) -> dict[str, str]:
+    """Return IPv4 address → MAC address for the lines of `host_line` that have one to themselves: no other line has it, nor another's lease."""
+    claims = dict[str, set[str]]()
+    for hwaddr, *rest in (line.split(",") for line in hosts):
+        if rest and _IPV4.fullmatch(rest[0]):
+            claims.setdefault(rest[0], set()).add(hwaddr)
+    for lease in leases:
+        if lease.address in claims:
+            claims[lease.address].add(lease.hwaddr)
+    return {address: stations.pop() for address, stations in claims.items() if len(stations) == 1}
 
 
 def read_leases(directory: Path) -> list[Lease]:

@@ -44,6 +44,8 @@ _CONNECTIONS_MAX: Final = Path("/proc/sys/net/netfilter/nf_conntrack_max")
 #: Where a neighbour advertisement says whose address it is about, whatever headers are before it.
 NA_TARGET: Final = "@th,64,128"
 
+_LEASE: Final = "{ @th,192,32 : @th,288,48 }"  #: in an answer of DHCP: the address, and for whom it is
+
 _NETLINK_NETFILTER, _GROUP_NFTABLES = 12, 1 << 6
 _NEW_TABLE, _DELETE_TABLE, _NEW_GENERATION = 0xA00, 0xA02, 0xA0F
 _removing: Final = Counter[str]()  #: tables that we are removing ourselves
@@ -117,11 +119,28 @@ def _corrected(network: str, known: str) -> str:
     return f"meta mark {stranger_on(network)} @nh,64,48 set @nh,112,32 map @{known}"
 
 
+def _heard(config: Mapping[str, str], known: str) -> str:
+    """Return the rule by which a map learns what those say of themselves in ARP who can be trusted."""
+    subnet, said = subnet_of(config.get("ipv4.address")), "{ @nh,112,32 : @nh,64,48 }"
+    here = "@nh,112,32 != 0" if subnet is None else f"arp saddr ip {subnet}"  # it hears all bridges
+    return f"ether type arp {_OF_STRANGER.replace('==', '!=')} {here} delete @{known} {said} add @{known} {said}"
+
+
+def _given(server: Address) -> str:
+    """Return what matches a DHCPACK with an address."""
+    return f"ip saddr {server} udp sport 67 udp dport 68 @th,1984,24 0x350105 @th,192,32 != 0"
+
+
+def _elements(addresses: Iterable[tuple[str, str]]) -> str:
+    return ", ".join(f"{hex(int(parse_address(one)))} : 0x{station.replace(':', '')}" for one, station in addresses)
+
+
 def owners(table: str, network: str, config: Mapping[str, str], leases: Iterable[tuple[str, str]]) -> str:
     """Return what makes the table by which a bridge knows whose MAC address has an IPv4 address from DHCP. Who can't be trusted
     (`stranger_on`) says that, whatever it says.
 
     It learns from the answers of dnsmasq as they leave: no time is lost, and it needs no daemon. `leases`: what was given out before.
+    It doesn't hear when an address is given back, and a tenant can have had all of them: so what is said later by who can be trusted counts more.
     """
     lines = [f"table bridge {table} {{}}", f"delete table bridge {table}"]
     lines += [f"table bridge {table} {{", *_its_own(config), "}"]
@@ -130,9 +149,7 @@ def owners(table: str, network: str, config: Mapping[str, str], leases: Iterable
         return "\n".join(lines) + "\n"
     expiry = config.get("ipv4.dhcp.expiry") or "1h"
     number, unit = (expiry[:-1], expiry[-1]) if expiry[-1].isalpha() else (expiry, "s")
-    known = [f"{hex(int(parse_address(one)))} : 0x{station.replace(':', '')}" for one, station in leases]
-    acknowledged = f"ip saddr {address} udp sport 67 udp dport 68 @th,1984,24 0x350105 @th,192,32 != 0"
-    pair = "{ @th,192,32 : @th,288,48 }"
+    known = _elements(leases)
     lines += [
         f"table bridge {table} {{",
         " map owners {",
@@ -140,10 +157,10 @@ def owners(table: str, network: str, config: Mapping[str, str], leases: Iterable
         "  size 65535",
         "  flags dynamic,timeout",
         *([] if expiry == "infinite" else [f"  timeout {int(number) * _SECONDS[unit]}s"]),
-        *([f"  elements = {{ {', '.join(known)} }}"] if known else []),
+        *([f"  elements = {{ {known} }}"] if known else []),
         " }",
-        *chain("learn", "filter", "output", 0, [f"{acknowledged} delete @owners {pair} add @owners {pair}"]),
-        *chain("told", "filter", "prerouting", -290, [_corrected(network, "owners")]),
+        *chain("learn", "filter", "output", 0, [f"{_given(address)} delete @owners {_LEASE} add @owners {_LEASE}"]),
+        *chain("told", "filter", "prerouting", -290, [_heard(config, "owners"), _corrected(network, "owners")]),
         "}",
     ]
     return "\n".join(lines) + "\n"
@@ -157,11 +174,11 @@ def stations_table(table: str) -> str:
 def stations(table: str, network: str, config: Mapping[str, str]) -> str:
     """Return what makes the table by which a bridge knows who has an IPv4 address by himself: whoever can be trusted has last said so. Who can't
     (`stranger_on`) says that, too. What it knows stays when it is made again."""
-    name, said = stations_table(table), "{ @nh,112,32 : @nh,64,48 }"
-    subnet = subnet_of(config.get("ipv4.address"))
-    here = "@nh,112,32 != 0" if subnet is None else f"arp saddr ip {subnet}"  # it hears all bridges
-    trusted = f"ether type arp {_OF_STRANGER.replace('==', '!=')}"
-    heard, told = f"{trusted} {here} delete @stations {said} add @stations {said}", _corrected(network, "stations")
+    name, told = stations_table(table), _corrected(network, "stations")
+    server = address_of(config.get("ipv4.address"))
+    given = [] if server is None else [f"{_given(server)} delete @stations {_LEASE}"]
+    # A tenant can write down a neighbour's address for an instance that never starts: then what that one has said counts
+    reserved = f"{_corrected(network, 'reserved')} @nh,64,48 set @nh,112,32 map @stations"
     lines = [
         f"table bridge {name} {{",
         " map stations {",
@@ -170,17 +187,23 @@ def stations(table: str, network: str, config: Mapping[str, str]) -> str:
         "  flags dynamic,timeout",
         "  timeout 1h",
         " }",
-        *chain("heard", "filter", "prerouting", -295, []),  # what DHCP has given out since counts more
+        " map reserved { typeof @nh,112,32 : @nh,64,48; }",
         "}",
         f"flush table bridge {name}",
         f"table bridge {name} {{",
-        " chain heard {",
-        f"  {heard}",
-        f"  {told}",
-        " }",
+        # What DHCP has given out since (`owners`, at -290) counts more, but for addresses that it gives to one nic alone
+        *chain("heard", "filter", "prerouting", -295, [_heard(config, "stations"), told]),
+        *chain("given", "filter", "output", 0, given),
+        *chain("static", "filter", "prerouting", -285, [reserved]),
         "}",
     ]
     return "\n".join(lines) + "\n"
+
+
+def reserve(table: str, addresses: Mapping[str, str]) -> str:
+    """Return what tells the table of `stations` which IPv4 addresses are nics' own (`ipv4.address`), and their MAC addresses."""
+    known = f"bridge {stations_table(table)} reserved"
+    return f"flush map {known}\n" + (f"add element {known} {{ {_elements(addresses.items())} }}\n" if addresses else "")
 
 
 async def station_of(table: str, address: str) -> str:

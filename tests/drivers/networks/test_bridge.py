@@ -119,6 +119,8 @@ async def test_what_changes_is_changed_and_the_rest_stays(driver):
         assert "10.98.0.0/24" not in ip("route", "show", "proto", "static")
         assert re.findall(r"chain (\w+)", rules()) == [
             "heard",
+            "given",
+            "static",
             "untracked",
             "counted",
             "own",

@@ -63,6 +63,31 @@ wire.send(b"\\xff" * 6 + station + bytes.fromhex("810000000806") + said)
 """
 
 
+async def test_what_he_has_had_from_dhcp_is_not_his_for_ever(driver, process):
+    """He asked for all free addresses and gave them back, and had what was sent to whoever got one as `ipv4.address`."""
+    his, others = "10:66:6a:00:00:99", "10:66:6a:00:00:05"
+    assert await driver.serve(process, spec())
+    with station("br0") as trusted, station("br0", his) as stranger:
+        nic = {"host_name": f"v{stranger}", "nictype": "bridged", "hwaddr": his, "parent": "br0"}
+        await nft.load(nic_rules({**nic, "shared": "10.99.1.1"}))
+
+        async def said(who: str, last: int) -> str:
+            inside(who, "ip", "address", "flush", "eth0")
+            inside(who, "ip", "address", "add", f"10.99.1.{last}/24", "dev", "eth0")
+            ip("neigh", "flush", "dev", "br0")
+            found = await neighbour(f"10.99.1.{last}")
+            inside(who, "ip", "address", "flush", "eth0")
+            return found
+
+        stale = ", ".join(f"0x0a6301{last:02x} : 0x{his.replace(':', '')}" for last in (78, 79))
+        await nft.load(f"add element bridge {nft.table_name(driver.digest, 'br0')} owners {{ {stale} }}")
+        assert [await said(trusted, last) for last in (79, 80)] == [others] * 2
+        assert await driver.serve(process, spec(hosts={**HOSTS, "p_his.eth0": f"{his},10.99.1.80,his"}))
+        assert [await said(stranger, last) for last in (78, 79, 80)] == ["10:66:6a:00:00:06", others, others]
+        assert lease_of(stranger).returncode == 0  # he has come from another member with it
+        assert await said(stranger, 80) == his
+
+
 async def test_nobody_has_an_address_that_dhcp_gave_to_another(driver, process):
     """Root of a tenant's instance had what was sent to its neighbours on a shared bridge."""
     assert await driver.serve(process, spec(hosts=HOSTS))

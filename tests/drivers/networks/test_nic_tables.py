@@ -12,7 +12,7 @@ from netns_kit import ip, namespace, needs_network
 from incus_actors.drivers.commands import run
 from incus_actors.drivers.lxc.nics import load_filters
 from incus_actors.drivers.networks import nft
-from incus_actors.drivers.networks.dnsmasq import read_leases
+from incus_actors.drivers.networks.dnsmasq import Lease, read_leases, reservations
 from incus_actors.drivers.networks.network_helper import NetworkHelper
 from incus_actors.drivers.networks.nic_tables import nic_rules
 
@@ -160,3 +160,9 @@ async def test_arp_is_corrected_by_what_its_own_bridge_knows_alone():
 def test_a_lease_of_another_kind_of_hardware_has_no_mac_address(tmp_path):
     (tmp_path / "dnsmasq.leases").write_text("0 06-10:66:6a:00:00:01 10.0.0.5 * *\n")
     assert [lease.hwaddr for lease in read_leases(tmp_path)] == [""]
+
+
+def test_an_address_that_two_claim_is_reserved_for_neither():
+    hosts = ["a,10.0.0.5,c1", "b,10.0.0.6", "c,10.0.0.6", "d,10.0.0.7", "e,[fd42::5],c5", "f,c6", "g"]
+    leases = [Lease("10.0.0.5", "a", "", ""), Lease("10.0.0.7", "g", "", ""), Lease("10.0.0.8", "f", "", "")]
+    assert reservations(hosts, leases) == {"10.0.0.5": "a"}

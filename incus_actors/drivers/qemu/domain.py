@@ -199,6 +199,8 @@ def definition(spec: InstanceSpec, around: Surroundings) -> str:
         _processor_model(around),
         tag("clock", tag("timer", name="hpet", present="no"), offset="utc"),  # on a busy host its ticks get lost
         tag("on_reboot", text="restart"),
+        # One that sleeps seems to run, and can neither be paused nor moved
+        tag("pm", tag("suspend-to-mem", enabled="no"), tag("suspend-to-disk", enabled="no")),
         tag("devices", *_devices(spec, around)),
         *_arguments(spec, around),
         type="kvm" if around.accelerated else "qemu",

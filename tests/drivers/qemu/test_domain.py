@@ -80,6 +80,10 @@ def test_a_machines_size_and_identity(config, path, wanted):
     assert (found.get(attribute) if attribute else found.text) == wanted
 
 
+def test_a_machine_is_offered_no_sleep():
+    assert [one.get("enabled") for one in tree(machine()).findall("pm/*")] == ["no", "no"]
+
+
 def test_kvm_and_the_slow_way():
     assert tree(machine()).get("type") == "qemu"
     fast = tree(machine(), replace(PLACE, accelerated=True))

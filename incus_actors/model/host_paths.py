@@ -19,6 +19,8 @@ _log = logging.getLogger(__name__)
 _PATH: Final = re.compile(r"""(?<![\w:/.])/[^\s"'(),;:]+""")
 #: Pools of other members, whose directories may be elsewhere; control groups, what is below /run, the daemon's own code
 _OURS: Final = re.compile(r"/storage-pools/|/incus[-_]actors")
+#: What a terminal takes for an order: errors repeat what tenants' servers have said, and operators read them, too
+_CONTROLS: Final = re.compile(r"[\x00-\x08\x0b-\x1f\x7f-\x9f]")
 
 
 def told_to(caller: Caller | None, text: str, directory: Path | None) -> str:
@@ -35,4 +37,4 @@ def told_to(caller: Caller | None, text: str, directory: Path | None) -> str:
     shown = _PATH.sub(shortened, text)
     if shown != text:
         _log.info("%s is told less than: %s", caller.username[:12] or "a stranger", text)
-    return shown
+    return _CONTROLS.sub("?", shown)

@@ -11,7 +11,7 @@ import pytest
 from aiohttp import WSMsgType, web
 from aiohttp.test_utils import RawTestServer, TestClient
 
-from incus_actors.drivers.images.web import Way, Web
+from incus_actors.drivers.images.web import Way, Web, WebError
 from incus_actors.errors import NotFoundError
 from incus_actors.gateway.websockets import accept_websocket
 from incus_actors.gateway.wires import WebSocketWire
@@ -30,6 +30,18 @@ async def test_the_other_side_hears_why_it_has_ended() -> None:
     async with TestClient(RawTestServer(failing)) as client, client.ws_connect("/") as ws:
         with pytest.raises(ConnectionError, match=r"^gone ä+$"):
             await WebSocketWire(ws).receive()
+
+
+async def test_a_server_cannot_say_for_ever_that_its_answer_follows() -> None:
+    async def delaying(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+        writer.write(b"HTTP/1.1 100 Continue\r\n\r\n" * 100)
+        await reader.read()
+        writer.close()
+
+    async with await asyncio.start_server(delaying, "127.0.0.1") as server:
+        with pytest.raises(WebError, match="too many 1xx"):
+            async with Web().websocket(f"http://127.0.0.1:{server.sockets[0].getsockname()[1]}/", Way()):
+                pass
 
 
 async def test_pings_are_answered() -> None:

@@ -22,6 +22,7 @@ HERE = Path("/srv/one")
         ("[Errno 28] No space: '/srv/one/images/tmp1'", "[Errno 28] No space: '.../tmp1'"),
         ("tar -C /other/storage-pools/p/custom/blue_v: exit status 2", "tar -C .../blue_v: exit status 2"),
         ("left: /sys/fs/cgroup/cpu/incus-actors-1f/c-a, /srv/one/", "left: .../c-a, .../one"),
+        ("Bad time \x1b[2J\r\x9b\nof ä", "Bad time ?[2J??\nof ä"),
         ("/sys/fs/cgroup/pids/pids.max: permission denied", ""),
         ('/srv/one2/x, "/1.0/storage-pools/p/volumes", https://example.org/incus-actors/x', ""),
     ],

@@ -8,6 +8,7 @@ network that they stand in. Redirects, names that resolve to another address eac
 from __future__ import annotations
 
 import asyncio
+import itertools
 import os
 import socket
 import ssl
@@ -49,6 +50,7 @@ _COMPATIBLE = ip_network("::/96")  #: an old way to write an address of IPv4, wh
 #: ValueError: names, headers and forms that are none, as whoever has named the server can make them
 _FAILURES = (aiohttp.ClientError, OSError, ValueError, zlib.error)
 _REDIRECTS = frozenset((301, 302, 303, 307, 308))
+INTERIM_MAX = 5  #: answers that say that another one follows
 
 
 class Proxies(Struct, frozen=True):
@@ -98,6 +100,23 @@ class Answer(Struct, frozen=True):
     status: int
     headers: Mapping[str, str]
     body: bytes
+
+
+class _Response(aiohttp.ClientResponse):
+    async def start(self, connection: Any) -> aiohttp.ClientResponse:
+        """As aiohttp's, which reads "100 Continue" for as long as it comes, with all of a processor."""
+        read, heads = connection.protocol.read, itertools.count()
+
+        async def counted() -> Any:
+            if next(heads) > INTERIM_MAX:
+                raise aiohttp.ClientConnectionError("too many 1xx informational responses")
+            return await read()
+
+        connection.protocol.read = counted
+        return await super().start(connection)
+
+
+_session = partial(aiohttp.ClientSession, response_class=_Response)
 
 
 class Web(Struct, frozen=True):
@@ -222,7 +241,7 @@ class Web(Struct, frozen=True):
         connector = aiohttp.TCPConnector(socket_factory=connect, resolver=Names(way.tenant), force_close=True)
         timeout = aiohttp.ClientTimeout(total=None, sock_connect=CONNECT_S)
         shown = url.partition("?")[0]  # the rest is a secret
-        async with aiohttp.ClientSession(connector=connector, timeout=timeout, headers=self.headers) as session:
+        async with _session(connector=connector, timeout=timeout, headers=self.headers) as session:
             try:
                 timeout_ = aiohttp.ClientWSTimeout(ws_close=GOODBYE_S)
                 tls = await asyncio.to_thread(_tls, way)
@@ -261,7 +280,7 @@ class Web(Struct, frozen=True):
 
         timeout = aiohttp.ClientTimeout(total=None, sock_connect=CONNECT_S, sock_read=SILENCE_S)
         connector = aiohttp.TCPConnector(socket_factory=connect, resolver=Names(way.tenant), force_close=True)
-        async with aiohttp.ClientSession(
+        async with _session(
             connector=connector, timeout=timeout, headers=self.headers, auto_decompress=False
         ) as session:
             trail = _Trail(url)

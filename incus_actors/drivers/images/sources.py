@@ -14,7 +14,6 @@ from typing import Any, Final
 from urllib.parse import quote, urlencode
 
 import msgspec
-from aiohttp import BodyPartReader, MultipartReader
 
 from incus_actors.domain import simplestreams
 from incus_actors.domain.simplestreams import StreamError, StreamFile, StreamImage
@@ -25,6 +24,7 @@ from incus_actors.drivers.images.reading import ReadingRoom, Said
 from incus_actors.drivers.images.web import Way, Web, WebError, leads_to
 from incus_actors.drivers.storage.backup_files import plain_file
 from incus_actors.errors import BadRequestError, MemberError, NotFoundError
+from incus_actors.image_form import ImageForm
 from incus_actors.model import architectures
 from incus_actors.model.images import Image, ImageOrigin
 
@@ -229,10 +229,10 @@ class RemoteImages:
             if response.content_type != "multipart/form-data":
                 yield Incoming(_counted(response.content.iter_chunked(_CHUNK_BYTES), count("metadata")), None)
                 return
-            reader = MultipartReader.from_response(response).stream
+            form = ImageForm(response.headers, response.content)
             yield Incoming(
-                _counted(_part(reader, "metadata"), count("metadata")),
-                _counted(_part(reader, "rootfs"), count("rootfs")),
+                _counted(form.part("metadata"), count("metadata")),
+                _counted(form.part("rootfs"), count("rootfs")),
             )
 
     async def push(self, files: ImageFiles, target: ImageOrigin, told: Told) -> None:
@@ -305,18 +305,6 @@ async def _body(files: ImageFiles, boundary: str) -> AsyncIterator[bytes]:
             yield chunk
         yield b"\r\n"
     yield f"--{boundary}--\r\n".encode()
-
-
-async def _part(reader: Any, name: str) -> AsyncIterator[bytes]:
-    """Yield the next part of a multipart answer. Raises MemberError if it is another one."""
-    part = await reader.next()
-    if not isinstance(part, BodyPartReader) or part.name not in (
-        name,
-        f"{name}.img",
-    ):  # the second: of a virtual machine
-        raise MemberError("Invalid multipart image")
-    while chunk := await part.read_chunk(_CHUNK_BYTES):
-        yield chunk
 
 
 async def _counted(chunks: AsyncIterator[bytes], told: Callable[[int], None]) -> AsyncIterator[bytes]:

@@ -9,12 +9,12 @@ from __future__ import annotations
 import asyncio
 import contextlib
 from collections.abc import AsyncIterator, Iterator
-from functools import partial
+from functools import cached_property, partial
 from typing import TYPE_CHECKING
 from urllib.parse import parse_qsl
 
-from aiohttp import BodyPartReader, MultipartReader, web
 from aiohttp import ClientError as ClientError_
+from aiohttp import web
 from aiohttp.http_exceptions import HttpProcessingError
 
 from incus_actors import lazy
@@ -51,6 +51,7 @@ from incus_actors.rest.routes.images.image_push_routes import SECRET, token_of
 from incus_actors.tasks import spawn
 
 with lazy.imports():
+    from incus_actors.image_form import ImageForm
     from incus_actors.services.images.aliases import check_wished
     from incus_actors.services.images.images import ImageService, Upload, editable
 
@@ -127,8 +128,8 @@ def _told() -> Iterator[None]:
         yield
     except _BROKEN as error:
         raise ClientError(f"The upload was interrupted: {error}") from error
-    except ValueError as error:  # aiohttp about a malformed multipart body
-        raise BadRequestError(f"Invalid multipart image: {error}") from error
+    except ValueError as error:  # a malformed form
+        raise BadRequestError(str(error)) from error
 
 
 class _Body:
@@ -165,30 +166,22 @@ class _Body:
 class _Parts(_Body):
     """A multipart body: `metadata`, then `rootfs`."""
 
-    def __init__(self, request: web.Request) -> None:
-        super().__init__(request)
-        self._reader: MultipartReader | None = None
+    @cached_property
+    def _form(self) -> ImageForm:
+        return ImageForm(self._request.headers, self._request.content)
 
     async def metadata(self) -> AsyncIterator[bytes]:
         """Yield the first part."""
         with _told():
-            self._reader = await self._request.multipart()
-            async for chunk in self._part("metadata"):
+            async for chunk in self._form.part("metadata"):
                 yield chunk
 
     async def rootfs(self) -> AsyncIterator[bytes]:
         """Yield the second part."""
         with _told():
-            async for chunk in self._part("rootfs", "rootfs.img"):  # the second: of a virtual machine
+            async for chunk in self._form.part("rootfs"):
                 yield chunk
         self._over.set()
-
-    async def _part(self, *names: str) -> AsyncIterator[bytes]:
-        part = None if self._reader is None else await self._reader.next()
-        if not isinstance(part, BodyPartReader) or part.name not in names:
-            raise BadRequestError("Invalid multipart image")
-        while chunk := await part.read_chunk(_CHUNK_BYTES):
-            yield chunk
 
 
 async def post_images(request: web.Request) -> web.StreamResponse:

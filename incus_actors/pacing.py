@@ -2,7 +2,7 @@
 
 A quarter of a MiB in chunks, records or frames of a byte takes the event loop a tenth of a second, and everybody whose turn it is in one look
 at the sockets is read: some dozens of connections would keep a member from everything else for seconds. Owns whose turn it is; used by the
-listeners, the instances' sockets and their agents. Must never let administrators, members or those who only just arrive wait for anybody.
+listeners, the instances' sockets and their agents, and for tenants' servers. Must never let administrators, members or those who only just arrive wait for anybody.
 """
 
 from __future__ import annotations
@@ -10,15 +10,16 @@ from __future__ import annotations
 import asyncio
 import errno
 import math
+import socket
 import time
 from typing import Final
-
-from incus_actors.short_socket import ShortSocket
 
 READ_BYTES: Final = 32 << 10  #: at once, and LEAST_BYTES as long as that is dear
 LEAST_BYTES: Final = 4 << 10
 TURN_S: Final = 0.01  #: for all of them in one turn of the loop
 DEAR_S: Final = 0.001  #: to take it in; what becomes of it takes twice as long. Usual data takes a tenth
+#: Of a websocket: aiohttp keeps a message until it is whole, and a tenant may have hundreds that never are
+TENANT_MESSAGE_BYTES_MAX: Final = 1 << 20
 
 
 class Pace:
@@ -30,6 +31,12 @@ class Pace:
         self._until_s = 0.0  #: in this turn of the loop; whoever is read first may be read later, too
         self._spent_s = 0.0  #: of the processor, when this turn began
         self.read_bytes = READ_BYTES  #: at once, now
+
+    def socket(self, family: int, kind: int, protocol: int = 0) -> PacedSocket:
+        """Return a new socket that is one of them."""
+        made = PacedSocket(family, kind, protocol)
+        made.pace = self
+        return made
 
     def may_read(self, one: PacedSocket) -> bool:
         """Return whether it is the turn of this one; if not, it is to ask again in the next turn of the loop."""
@@ -54,16 +61,24 @@ class Pace:
         self._asked.clear()
 
 
-class PacedSocket(ShortSocket):
+class PacedSocket(socket.socket):
     """A connection of which little is read at once (`is_short`), and in turns with others, if it has a `pace`."""
 
     pace: Pace | None = None
     is_short = True
 
     def most(self, wanted: int) -> int:
-        """See ShortSocket."""
+        """Return how many of the wanted bytes may be read now. Raises BlockingIOError if none may."""
         if self.pace is None:
             return min(wanted, READ_BYTES) if self.is_short else wanted
         if not self.pace.may_read(self):
             raise BlockingIOError(errno.EAGAIN, "others have their turn first")
         return min(wanted, self.pace.read_bytes)
+
+    def recv(self, bufsize: int, flags: int = 0, /) -> bytes:
+        """See socket.socket."""
+        return super().recv(self.most(bufsize), flags)
+
+    def recv_into(self, buffer: bytearray | memoryview, nbytes: int = 0, flags: int = 0) -> int:  # type: ignore[override]
+        """See socket.socket."""
+        return super().recv_into(buffer, self.most(nbytes or len(buffer)), flags)

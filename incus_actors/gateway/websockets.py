@@ -24,7 +24,7 @@ from incus_actors.gateway.access import CALLER
 from incus_actors.gateway.channels import CHANNEL, ChannelSocket
 from incus_actors.gateway.silence import all_sent, is_backed_up
 from incus_actors.memory import untie
-from incus_actors.short_socket import TENANT_MESSAGE_BYTES_MAX
+from incus_actors.pacing import TENANT_MESSAGE_BYTES_MAX
 from incus_actors.tasks import spawn
 from incus_actors.websocket_turns import read_in_turns
 

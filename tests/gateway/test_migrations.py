@@ -16,8 +16,8 @@ from incus_actors.gateway.migrations import OF_TENANT_MAX, Migrations
 from incus_actors.gateway.operations import Operations
 from incus_actors.gateway.websockets import accept_websocket
 from incus_actors.model.caller import Caller
+from incus_actors.pacing import TENANT_MESSAGE_BYTES_MAX
 from incus_actors.services.jobs import Transfer
-from incus_actors.short_socket import TENANT_MESSAGE_BYTES_MAX
 
 TENANT, OTHER = (Caller("tls", name, "@", projects=frozenset({"p1"}), trusted=True) for name in "ab")
 ADMINISTRATOR = Caller("tls", "c", "@", trusted=True)

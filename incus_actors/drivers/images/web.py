@@ -33,7 +33,7 @@ from incus_actors.drivers.images.names import Names, apart
 from incus_actors.drivers.images.pulled import BrokenOffError, Download, Line, Pulled
 from incus_actors.drivers.images.pulled import WebError as WebError
 from incus_actors.errors import ForbiddenError
-from incus_actors.short_socket import TENANT_MESSAGE_BYTES_MAX, ShortSocket
+from incus_actors.pacing import TENANT_MESSAGE_BYTES_MAX, Pace
 from incus_actors.tasks import let_others
 from incus_actors.websocket_turns import read_in_turns
 
@@ -125,6 +125,7 @@ class Web(Struct, frozen=True):
     proxies: Callable[[], Proxies] = Proxies
     members: Callable[[], frozenset[str]] = frozenset
     headers: Mapping[str, str] = field(default_factory=lambda: {"User-Agent": f"incus_actors/{__version__}"})
+    pace: Pace = field(default_factory=Pace)  #: of all servers of tenants together
 
     async def get(
         self,
@@ -231,13 +232,7 @@ class Web(Struct, frozen=True):
     async def websocket(self, url: str, way: Way) -> AsyncIterator[aiohttp.ClientWebSocketResponse]:
         """Open a websocket to another server; nothing leads it elsewhere, and no proxy is used. Who reads it answers its pings: there may
         be no end of them. Raises WebError, ForbiddenError."""
-
-        def connect(address: Any) -> socket.socket:
-            family, kind, protocol, _name, target = address
-            if way.confined and not self._is_public(target[0]):
-                raise ForbiddenError(_REFUSED)
-            return (ShortSocket if way.confined else socket.socket)(family, kind, protocol)
-
+        connect = partial(self._socket, way, None)
         connector = aiohttp.TCPConnector(socket_factory=connect, resolver=Names(way.tenant), force_close=True)
         timeout = aiohttp.ClientTimeout(total=None, sock_connect=CONNECT_S)
         shown = url.partition("?")[0]  # the rest is a secret
@@ -272,11 +267,7 @@ class Web(Struct, frozen=True):
         proxy: str | None = None
 
         def connect(address: Any) -> socket.socket:
-            """Make the socket for an address that is about to be connected: the last moment to say no."""
-            family, kind, protocol, _name, target = address
-            if way.confined and proxy is None and not self._is_public(target[0]):
-                raise ForbiddenError(_REFUSED)
-            return (ShortSocket if way.confined else socket.socket)(family, kind, protocol)
+            return self._socket(way, proxy, address)
 
         timeout = aiohttp.ClientTimeout(total=None, sock_connect=CONNECT_S, sock_read=SILENCE_S)
         connector = aiohttp.TCPConnector(socket_factory=connect, resolver=Names(way.tenant), force_close=True)
@@ -296,6 +287,13 @@ class Web(Struct, frozen=True):
                 if data is not None:
                     raise WebError(f'Post "{trail.url}": it leads to another address')
                 trail.follow(target)
+
+    def _socket(self, way: Way, proxy: str | None, address: Any) -> socket.socket:
+        """Make the socket for an address that is about to be connected: the last moment to say no."""
+        family, kind, protocol, _name, target = address
+        if way.confined and proxy is None and not self._is_public(target[0]):
+            raise ForbiddenError(_REFUSED)
+        return (self.pace.socket if way.confined else socket.socket)(family, kind, protocol)
 
     def _as_now(self) -> Web:
         """Return the same with what holds now: a thread can't ask for it."""

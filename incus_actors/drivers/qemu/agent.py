@@ -23,8 +23,7 @@ from aiohttp.client_proto import ResponseHandler
 from incus_actors.drivers.base import DriverError, guests_words
 from incus_actors.drivers.qemu.domain import AGENT_PORT
 from incus_actors.errors import BadRequestError
-from incus_actors.pacing import Pace, PacedSocket
-from incus_actors.short_socket import READ_BYTES
+from incus_actors.pacing import Pace
 from incus_actors.tasks import let_others, spawn
 from incus_actors.websocket_turns import read_in_turns
 
@@ -38,6 +37,7 @@ SPARES: Final = 5  #: a command with separate streams: one request, four websock
 IDLE_S: Final = 120.0  #: after that they are closed
 REFILL_S: Final = 0.05  #: after a command its client has the processors first: handshakes cost more than all of it
 CONNECT_S: Final = 15.0  #: a busy machine takes seconds for a handshake; one without an agent refuses at once
+READ_BYTES: Final = 16 << 10  #: at once
 ANSWER_S: Final = 15.0
 ANSWER_BYTES_MAX: Final = 2 << 20
 ANSWER_VALUES_MAX: Final = 50_000  #: nobody else is answered while they are read
@@ -132,8 +132,7 @@ class AgentConnector(aiohttp.BaseConnector):
 async def connected(address: Address, pace: Pace) -> socket.socket:
     """Return a socket to the agent's port, which is read in turns with the machine's others. Raises OSError."""
     kind = socket.AF_UNIX if isinstance(address, Path) else socket.AF_VSOCK
-    link = PacedSocket(kind, socket.SOCK_STREAM | socket.SOCK_NONBLOCK)
-    link.pace = pace
+    link = pace.socket(kind, socket.SOCK_STREAM | socket.SOCK_NONBLOCK)
     try:
         to = str(address) if isinstance(address, Path) else (address, AGENT_PORT)
         await asyncio.get_running_loop().sock_connect(link, to)

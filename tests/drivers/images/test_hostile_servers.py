@@ -10,6 +10,7 @@ from collections.abc import AsyncIterator
 from contextlib import AsyncExitStack, asynccontextmanager, nullcontext
 from pathlib import Path
 from typing import Any
+from unittest.mock import Mock
 
 import pytest
 from aiohttp import WSMsgType, web
@@ -26,7 +27,7 @@ from incus_actors.drivers.images.sources import RemoteImages
 from incus_actors.drivers.images.web import Answer, Proxies, Way, Web, WebError
 from incus_actors.errors import BadRequestError, ForbiddenError
 from incus_actors.model.images import ImageOrigin
-from incus_actors.short_socket import TENANT_MESSAGE_BYTES_MAX
+from incus_actors.pacing import TENANT_MESSAGE_BYTES_MAX
 from incus_actors.tasks import let_others, spawn
 
 WEB = Web(proxies=lambda: Proxies(ignore_hosts="*"))
@@ -102,6 +103,17 @@ async def test_websockets_of_tenants_servers(monkeypatch: pytest.MonkeyPatch) ->
     monkeypatch.setattr(Web, "_is_public", lambda *_: True)
     async with RawTestServer(talk) as server, WEB.websocket(str(server.make_url("/")), TENANT) as ws:
         assert [(await ws.receive()).type for _ in range(2)] == [WSMsgType.PING, WSMsgType.ERROR]
+
+
+@pytest.mark.parametrize("way", [TENANT, Way()])
+async def test_the_servers_of_all_tenants_are_read_in_turns(way: Way, monkeypatch: pytest.MonkeyPatch) -> None:
+    """Sixteen that sent chunks of a byte made everybody wait for half a second."""
+    monkeypatch.setattr(Web, "_is_public", lambda *_: True)
+    web_ = Web()
+    monkeypatch.setattr(web_.pace, "may_read", asked := Mock(wraps=web_.pace.may_read))
+    async with saying(b"HTTP/1.1 200 OK\r\nContent-Length: 1\r\n\r\nx") as url, web_.response(url, way) as response:
+        assert await response.read() == b"x"
+    assert asked.called == way.confined
 
 
 class Server:

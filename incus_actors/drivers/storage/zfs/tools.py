@@ -22,6 +22,7 @@ from incus_actors.errors import BadRequestError
 _MODULE_VERSION = Path("/sys/module/zfs/version")
 #: What ZFS takes in names, and what leads to no other dataset nor, as "a%z" or "a,b", to several snapshots at once.
 PART = re.compile(r"[A-Za-z0-9_.: -]+")
+_NAME_MAX = 255
 ANSWER_S = 2.0  #: a daemon starts without ZFS rather than wait longer for it
 BUSY_TRIES = 20
 BUSY_S = 0.1
@@ -55,6 +56,8 @@ def version() -> str:
 
 async def exists(name: str) -> bool:
     """Return whether there is a dataset or snapshot. Raises DriverError when ZFS itself doesn't answer."""
+    if len(name) > _NAME_MAX:  # ZFS has refused to make it, and now that is undone
+        return False
     kind = "snapshot" if "@" in name else "filesystem"
     try:
         await run("zfs", "list", "-H", "-t", kind, "-o", "name", name)

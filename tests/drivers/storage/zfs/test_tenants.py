@@ -104,6 +104,7 @@ async def test_names_that_are_too_long_together(driver, pool):
     for work in (driver.create_snapshot(volume, "s" * 250), driver.rename_volume(volume, custom(pool, "w" * 128))):
         with pytest.raises(BadRequestError, match="ZFS takes 255 characters"):
             await work
+    await driver.delete_snapshot(volume, "s" * 250)  # how that is undone: the volume was busy for good
 
 
 async def test_the_tree_of_a_disk_has_an_end_while_others_write_there(driver, pool, tmp_path, monkeypatch):

@@ -26,6 +26,7 @@ from incus_actors.errors import ApiError, ConflictError, MemberError
 from incus_actors.model.transaction import NOTHING, Transaction, joined
 from incus_actors.state.queries import plans as queries
 from incus_actors.state.queries.plans import PlanRow
+from incus_actors.state.queries.warnings import unresolved_entities
 from incus_actors.state.transactions import plans as transactions
 from incus_actors.state.transactions import warnings
 from incus_actors.state.transactions.warnings import Occurrence
@@ -137,15 +138,32 @@ class PlansActor(Actor):
     def _look(self) -> None:
         if not self._certain:
             return
-        for row in queries.plans(self._host.database()):
+        rows = queries.plans(self._host.database())
+        for row in rows:
             known = _key(row) in self._resting or (row.id, row.kind, row.step) in self._strange
             if self._is_ours(row) and not known:
                 self.context.run(self._adopt(row, self._hold(row)), name=f"plan {row.id}: {row.kind}")
+        warned = unresolved_entities(self._host.database(), UNFINISHED_WORK, self._turn)
+        if gone := sorted(warned - {row.id for row in rows}):
+            self.context.run(self._resolve(gone), name="plans: warnings about those that are gone")
+
+    async def _resolve(self, gone: list[int]) -> None:
+        """A plan goes with its object, and then nobody ends it."""
+        try:
+            await self._host.commit(
+                warnings.resolve_warnings(UNFINISHED_WORK, self._turn, self._host.now(), about=gone)
+            )
+        except ApiError as error:
+            _log.warning("warnings about plans that are gone stay until the next look: %s", error)
+
+    @property
+    def _turn(self) -> int | None:
+        """Whose the plans are that we go through; None: the leader's."""
+        return None if self._term is not None else self._host.member_id()
 
     def _is_ours(self, row: PlanRow) -> bool:
         """Whether it is our turn, and nobody here is at it."""
-        turn = None if self._term is not None else self._host.member_id()
-        return row.node_id == turn and _key(row) not in self._busy and row.claim not in self._host.claims
+        return row.node_id == self._turn and _key(row) not in self._busy and row.claim not in self._host.claims
 
     def _hold(self, plan: PlanRow) -> asyncio.Event:
         held = self._busy[_key(plan)] = asyncio.Event()

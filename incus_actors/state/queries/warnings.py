@@ -89,10 +89,10 @@ def open_texts(db: Reader, member_id: int, type_codes: Collection[int]) -> dict[
     return {int(row[0]): str(row[1]) for row in rows}
 
 
-def unresolved_entities(db: Reader, type_code: int, member_id: int) -> frozenset[int]:
-    """Return what the warnings of this kind about a member are about, as far as they are not resolved."""
+def unresolved_entities(db: Reader, type_code: int, member_id: int | None) -> frozenset[int]:
+    """Return what the warnings of this kind about a member (None: about none) are about, as far as they are not resolved."""
     rows = db.query(
-        "SELECT entity_id FROM warnings WHERE type_code = ? AND node_id = ? AND status <> 3 ORDER BY entity_id",
+        "SELECT entity_id FROM warnings WHERE type_code = ? AND node_id IS ? AND status <> 3 ORDER BY entity_id",
         (type_code, member_id),
     )
     return frozenset(int(row[0]) for row in rows)

@@ -208,6 +208,16 @@ async def test_a_commit_whose_answer_is_lost_leaves_all_or_nothing(mortal, lost)
         assert (len(mortal.made), mortal.instances()) in ((0, 0), (3, 1))
 
 
+async def test_the_warning_is_over_when_the_plan_has_gone_with_its_object(mortal):
+    mortal.fails = {"do files": MemberError("full"), "undo volume": MemberError("busy")}
+    async with mortal.life(creation(mortal)) as plans:
+        with pytest.raises(MemberError, match="full"):
+            await create(plans)
+        assert mortal.state.database.scalar("SELECT status FROM warnings") == 1
+        await plans._host.commit(Transaction((Statement("DELETE FROM instances"),), (), ("plans",)))
+        await until(lambda: mortal.state.database.scalar("SELECT status FROM warnings") == 3)
+
+
 async def test_what_was_begun_and_not_run_is_undone(mortal):
     async with mortal.life(creation(mortal)) as plans:
         with contextlib.suppress(KeyError), plans.new("instance.create") as plan:

@@ -16,6 +16,7 @@ from urllib.parse import quote, urlencode
 import msgspec
 
 from incus_actors.domain import simplestreams
+from incus_actors.domain.names import one_line
 from incus_actors.domain.simplestreams import StreamError, StreamFile, StreamImage
 from incus_actors.drivers.images.base import ImageFiles, Source
 from incus_actors.drivers.images.catalogues import Catalogues, below
@@ -225,7 +226,8 @@ class RemoteImages:
 
         async with self._web.response(url, way) as response:
             if response.status != 200:
-                raise WebError(f"Failed to fetch the image from {origin.server}: {response.status} {response.reason}")
+                said = one_line(f"{response.status} {response.reason}")
+                raise WebError(f"Failed to fetch the image from {origin.server}: {said}")
             if response.content_type != "multipart/form-data":
                 yield Incoming(_counted(response.content.iter_chunked(_CHUNK_BYTES), count("metadata")), None)
                 return
@@ -272,6 +274,8 @@ class RemoteImages:
         address = answer.headers.get("Incus-Image-URL") or answer.headers.get("LXD-Image-URL") or ""
         if not fingerprint:
             raise MemberError("Missing Incus-Image-Hash header")
+        if not fingerprint.isprintable():
+            raise MemberError("Invalid Incus-Image-Hash header")
         if not address:
             raise MemberError("Missing Incus-Image-URL header")
         return Offer(fingerprint.lower(), "container", "", 0, address=leads_to(origin.server, address))

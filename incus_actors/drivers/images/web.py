@@ -354,6 +354,8 @@ def _parts(url: str) -> SplitResult:
 
 def leads_to(url: str, target: str) -> str:
     """Return the address that the answer from `url` names. Raises WebError if that is none."""
+    if not target.isprintable():  # what is no UTF-8 can't even be repeated in an error
+        raise WebError(f"Get {target!a}: that is no address")
     try:
         return urljoin(url, target)
     except ValueError as error:

@@ -25,7 +25,7 @@ from incus_actors.drivers.images.files import ImageFileStore
 from incus_actors.drivers.images.pulled import Line
 from incus_actors.drivers.images.sources import RemoteImages
 from incus_actors.drivers.images.web import Answer, Proxies, Way, Web, WebError
-from incus_actors.errors import BadRequestError, ForbiddenError
+from incus_actors.errors import ApiError, BadRequestError, ForbiddenError
 from incus_actors.model.images import ImageOrigin
 from incus_actors.pacing import TENANT_MESSAGE_BYTES_MAX
 from incus_actors.tasks import let_others, spawn
@@ -114,6 +114,16 @@ async def test_the_servers_of_all_tenants_are_read_in_turns(way: Way, monkeypatc
     async with saying(b"HTTP/1.1 200 OK\r\nContent-Length: 1\r\n\r\nx") as url, web_.response(url, way) as response:
         assert await response.read() == b"x"
     assert asked.called == way.confined
+
+
+@pytest.mark.parametrize(("fingerprint", "address"), [(b"\xff", b"/x"), (b"ab", b"/\xff")])
+async def test_a_header_that_is_no_text(fingerprint: bytes, address: bytes) -> None:
+    """It left a traceback."""
+    head = b"HTTP/1.1 200 OK\r\nIncus-Image-Hash: %s\r\nIncus-Image-URL: %s\r\n\r\n" % (fingerprint, address)
+    async with saying(head) as url:
+        with pytest.raises(ApiError) as refusal:
+            await RemoteImages(WEB)._at_address(ImageOrigin(server=url, protocol="direct"))
+    assert str(refusal.value).isascii()
 
 
 class Server:

@@ -112,6 +112,12 @@ class MemoryNetworks:
             process.start(len(self.calls))
         return True
 
+    async def reserve(self, spec: NetworkSpec) -> None:
+        self.calls.append(f"reserve {spec.name}")
+
+    def is_contested(self, _spec: NetworkSpec) -> bool:
+        return False
+
     def leases(self, name: str) -> list[Lease]:
         return self.given.get(name, [])
 

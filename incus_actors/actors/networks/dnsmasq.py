@@ -11,7 +11,7 @@ import logging
 from collections.abc import Callable
 from typing import Final
 
-from incus_actors.actors.networks.messages import Ended, Serve
+from incus_actors.actors.networks.messages import Contested, Ended, Serve
 from incus_actors.actors.runtime.actor import Actor
 from incus_actors.drivers.base import DriverError
 from incus_actors.drivers.networks.bridge import NetworkDriver, NetworkSpec
@@ -21,6 +21,7 @@ _log = logging.getLogger(__name__)
 AGAIN_S: Final = 0.2
 AGAIN_MAX_S: Final = 30.0
 STEADY_S: Final = 1.0  #: one that ran for so long is started again at once
+CONTESTED_S: Final = 2.0  #: dnsmasq tells nobody when a lease ends
 
 
 class DnsmasqActor(Actor):
@@ -37,6 +38,7 @@ class DnsmasqActor(Actor):
         self._watched = 0
         self._again_s = AGAIN_S
         self._since = 0.0
+        self._will_look = False
 
     async def started(self) -> None:
         """After a crash of this actor: take the process over."""
@@ -53,6 +55,12 @@ class DnsmasqActor(Actor):
         match message:
             case Serve(spec):
                 await self._serve(spec)
+                return None
+            case Contested():
+                self._will_look = False
+                if (wanted := self._spec()) is not None:
+                    await self._driver.reserve(wanted)
+                    self._look_later(wanted)
                 return None
             case Ended(pid):
                 if pid and pid == self._watched and self._age_s() < STEADY_S:
@@ -71,6 +79,12 @@ class DnsmasqActor(Actor):
             self._since = asyncio.get_running_loop().time()
         self._watched = pid
         self._report("")
+        self._look_later(spec)
+
+    def _look_later(self, spec: NetworkSpec) -> None:
+        if not self._will_look and self._driver.is_contested(spec):
+            self._will_look = True
+            self.context.tell_after(CONTESTED_S, Contested())
 
     async def _watch(self, pid: int) -> None:
         await self._process.ended()

@@ -47,6 +47,10 @@ class Serve(msgspec.Struct, frozen=True):
     spec: NetworkSpec
 
 
+class Contested(msgspec.Struct, frozen=True):
+    """To a DnsmasqActor from itself: somebody had a lease of another's static address; look whether he still has."""
+
+
 class Ended(msgspec.Struct, frozen=True):
     """To a DnsmasqActor: this process has ended by itself, or (0) could not be started."""
 

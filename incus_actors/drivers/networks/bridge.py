@@ -164,13 +164,6 @@ class NetworkDriver:
         except DriverError as error:  # an old nft; who has no tenants misses nothing
             log.warning("tenants on network %s can take others' addresses and connections: %s", spec.name, error)
 
-    async def _reserve(self, spec: NetworkSpec) -> None:
-        """Tell the bridge's rules of static addresses, if it has such rules and they know others. Raises DriverError."""
-        reserved = dnsmasq.reservations(spec.hosts.values(), self.leases(spec.name))
-        if self._reserved.get(spec.name, reserved) != reserved:
-            await nft.load(nft.reserve(nft.table_name(self.digest, spec.name), reserved))
-            self._reserved[spec.name] = reserved
-
     async def _ensure_parent(self, spec: NetworkSpec) -> None:
         parent = spec.config.get("parent", "")
         if not _exists(parent):
@@ -272,10 +265,25 @@ class NetworkDriver:
         if address := address_of(spec.config.get("ipv4.address")):
             try:
                 process.free_addresses(spec.name, address)
-                await self._reserve(spec)
-            except DriverError as error:  # leases run out by themselves; a table that is lost is made again with all
+            except DriverError as error:  # they run out by themselves
                 log.warning("network %s: %s", spec.name, error)
+        await self.reserve(spec)
         return True
+
+    async def reserve(self, spec: NetworkSpec) -> None:
+        """Tell the bridge's rules of static addresses, if it has such rules and they know others."""
+        reserved = dnsmasq.reservations(spec.hosts.values(), self.leases(spec.name))
+        if self._reserved.get(spec.name, reserved) != reserved:
+            try:
+                await nft.load(nft.reserve(nft.table_name(self.digest, spec.name), reserved))
+                self._reserved[spec.name] = reserved
+            except DriverError as error:  # a table that is lost is made again, with these
+                log.warning("network %s: %s", spec.name, error)
+
+    def is_contested(self, spec: NetworkSpec) -> bool:
+        """Return whether the bridge's rules lack a static address: as long as somebody else has a lease of it."""
+        told = self._reserved.get(spec.name)
+        return told is not None and told != dnsmasq.reservations(spec.hosts.values(), ())
 
     def leases(self, name: str) -> list[Lease]:
         """Return the leases that were given out here."""

@@ -249,6 +249,14 @@ async def test_dnsmasq_that_ends_is_started_again(kit, monkeypatch):
     await until(lambda: process.running)
 
 
+async def test_a_static_address_is_reserved_when_anothers_lease_of_it_has_ended(kit, monkeypatch):
+    """A tenant who had given it back went on reading what was sent to the neighbour who had come with it."""
+    monkeypatch.setattr(dnsmasq, "CONTESTED_S", 0.01)
+    monkeypatch.setattr(kit.machine, "is_contested", lambda _spec: kit.machine.calls.count("reserve br0") < 3)
+    await add(kit)
+    await until(lambda: kit.machine.calls.count("reserve br0") >= 3)
+
+
 async def test_a_new_life_of_the_actor_takes_the_process_over(kit):
     await add(kit)
     pid = kit.machine.processes["br0"].pid

@@ -86,6 +86,14 @@ async def test_what_he_has_had_from_dhcp_is_not_his_for_ever(driver, process):
         assert [await said(stranger, last) for last in (78, 79, 80)] == ["10:66:6a:00:00:06", others, others]
         assert lease_of(stranger).returncode == 0  # he has come from another member with it
         assert await said(stranger, 80) == his
+        while not driver.leases("br0"):
+            await asyncio.sleep(0.01)
+        arrived = spec(hosts={"p_new.eth0": "10:66:6a:00:00:07,10.99.1.80,new", "p_his.eth0": f"{his},his"})
+        assert await driver.serve(process, arrived)
+        assert (driver.is_contested(arrived), await said(stranger, 80)) == (True, his)
+        (driver.directory_of("br0") / "dnsmasq.leases").write_text("")
+        await driver.reserve(arrived)
+        assert (driver.is_contested(arrived), await said(stranger, 80)) == (False, "10:66:6a:00:00:07")
 
 
 async def test_nobody_has_an_address_that_dhcp_gave_to_another(driver, process):

@@ -29,11 +29,11 @@ class ImageForm(MultipartReader):
             raise ValueError("too many lines before a boundary")
         return await super()._readline()
 
-    async def part(self, name: str) -> AsyncIterator[bytes]:
-        """Yield the next part; of a virtual machine its name may end in ".img". Raises ValueError, and what the connection does."""
+    async def part(self, *names: str) -> AsyncIterator[bytes]:
+        """Yield the next part, which has one of these names. Raises ValueError, and what the connection does."""
         try:
             part = await self.next()
-            if isinstance(part, BodyPartReader) and part.name in (name, f"{name}.img"):
+            if isinstance(part, BodyPartReader) and part.name in names:
                 while chunk := await part.read_chunk(_CHUNK_BYTES):
                     yield chunk
                 return

@@ -20,7 +20,9 @@ async def read(body: bytes) -> list[bytes]:
     content.feed_data(body)
     content.feed_eof()
     form = ImageForm({"Content-Type": "multipart/form-data; boundary=b"}, content)
-    return [b"".join([chunk async for chunk in form.part(name)]) for name in ("metadata", "rootfs")]
+    return [
+        b"".join([chunk async for chunk in form.part(*names)]) for names in (["metadata"], ["rootfs", "rootfs.img"])
+    ]
 
 
 WHOLE = part(b"metadata") + part(b"rootfs.img", b"y") + b"--b--\r\n"

@@ -234,7 +234,7 @@ class RemoteImages:
             form = ImageForm(response.headers, response.content)
             yield Incoming(
                 _counted(form.part("metadata"), count("metadata")),
-                _counted(form.part("rootfs"), count("rootfs")),
+                _counted(form.part("rootfs", "rootfs.img"), count("rootfs")),
             )
 
     async def push(self, files: ImageFiles, target: ImageOrigin, told: Told) -> None:

@@ -179,7 +179,7 @@ class _Parts(_Body):
     async def rootfs(self) -> AsyncIterator[bytes]:
         """Yield the second part."""
         with _told():
-            async for chunk in self._form.part("rootfs"):
+            async for chunk in self._form.part("rootfs", "rootfs.img"):  # the second: of a virtual machine
                 yield chunk
         self._over.set()
 

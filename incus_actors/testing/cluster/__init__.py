@@ -1,1 +1,1 @@
-"""One cluster in memory, under the real core: what the simulator and the interaction scripts share."""
+"""One cluster in memory, under the real core: what the simulators and the interaction scripts share."""

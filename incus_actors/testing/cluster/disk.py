@@ -6,8 +6,9 @@ never hold anything that is not durable. The simulator's disk (simulation/disk.p
 
 from __future__ import annotations
 
+import copy
 from collections.abc import Sequence
-from typing import Any, Protocol
+from typing import Any, Protocol, Self
 
 from msgspec import Struct
 
@@ -68,25 +69,19 @@ class StateMachine(Protocol):
         """Become what an image says."""
 
 
-class Disk:
-    """`entries` follow `mark`. `checkpoint` is the state that even a power cut leaves."""
+class Log:
+    """The rows of log.db; `entries` follow `mark`. Whole daemons have this, too, beside a real state file (simulation/daemons)."""
 
-    def __init__(
-        self, member: MemberId, cluster_id: bytes, configuration: Configuration, machine: StateMachine
-    ) -> None:
+    def __init__(self, member: MemberId, cluster_id: bytes, configuration: Configuration) -> None:
         self.member = member
         self.cluster_id = cluster_id
         self.hard = HardState()
         self.mark = SnapshotMark(0, 0, GENESIS_CHAIN, configuration, 0)
         self.entries: list[Entry] = []
-        self.machine = machine
-        self.checkpoint = machine.image()
         self.amnesia = False
         self.copied: tuple[MemberId, Index] = (NOBODY, 0)  #: whose state this one began as, until that was compared
         self.features = 0  #: the highest feature level of the release that is installed here
         self.sqlite_version = ""
-
-    # -- questions ------------------------------------------------------------------------------------------------
 
     @property
     def last(self) -> Index:
@@ -127,8 +122,8 @@ class Disk:
                 decided, configuration = found.index, decode_configuration(found.body)
         return SnapshotMark(index, entry.term, entry.chain, configuration, decided)
 
-    def durable(self, incarnation: int) -> DurableState:
-        """Return what a core is started from."""
+    def state_at(self, applied: Index, incarnation: int) -> DurableState:
+        """Return what a core is started from, beside a state that has `applied` so much."""
         return DurableState(
             member_id=self.member,
             cluster_id=self.cluster_id,
@@ -136,7 +131,7 @@ class Disk:
             hard=self.hard,
             snapshot=self.mark,
             entries=tuple(self.entries),
-            applied=self.machine.index,
+            applied=applied,
             incarnation=incarnation,
             amnesia=self.amnesia,
             sqlite_version=self.sqlite_version,
@@ -145,7 +140,11 @@ class Disk:
             copied_at=self.copied[1],
         )
 
-    # -- the log --------------------------------------------------------------------------------------------------
+    def copy(self) -> Self:
+        """Return one with the same rows, that goes its own way."""
+        other = copy.copy(self)
+        other.entries = list(self.entries)
+        return other
 
     def store(self, write: WriteLog) -> None:
         """Make one write of the core durable. Raises LogDamagedError when its entries don't follow."""
@@ -161,6 +160,21 @@ class Disk:
                 raise LogDamagedError(f"entry {write.entries[0].index} can't follow {self.last}")
             self.entries.extend(write.entries)
         self.copied = (write.copied_from, write.copied_at)
+
+
+class Disk(Log):
+    """With its state machine. `checkpoint` is the state that even a power cut leaves."""
+
+    def __init__(
+        self, member: MemberId, cluster_id: bytes, configuration: Configuration, machine: StateMachine
+    ) -> None:
+        super().__init__(member, cluster_id, configuration)
+        self.machine = machine
+        self.checkpoint = machine.image()
+
+    def durable(self, incarnation: int) -> DurableState:
+        """Return what a core is started from."""
+        return self.state_at(self.machine.index, incarnation)
 
     def compact(self, index: Index) -> None:
         """Drop entries up to `index`, which the state file's checkpoint covers (R-TRUNC)."""
@@ -181,8 +195,6 @@ class Disk:
         self.machine.restore(image)
         self.checkpoint = image
         self.copied = (origin, mark.index)
-
-    # -- the state ------------------------------------------------------------------------------------------------
 
     def sync_state(self) -> None:
         """From now on a power cut takes nothing of what is applied."""

@@ -1,4 +1,4 @@
-"""The daemon's own runtime, driver, core and applier, without their threads: the log is in memory, the state a real file.
+"""The daemon's own runtime, driver, core and applier, without their threads: the log is that of testing/cluster, the state a real file.
 
 Owns what stands in for consensus/engine.py and its two disk threads. What torn writes, snapshots and full disks do to consensus is left to the
 core's own simulator. Must never decide anything.
@@ -11,8 +11,6 @@ import random
 import sqlite3
 from collections.abc import Callable
 from typing import TYPE_CHECKING, Any
-
-from msgspec.structs import replace
 
 from incus_actors.clock import SystemClock
 from incus_actors.consensus.api import ConsensusStatus
@@ -54,9 +52,7 @@ class _Log(_Thread):
         self._later(self._write, write)
 
     def _write(self, write: WriteLog) -> None:
-        log = self._machine.log
-        kept = log.entries if write.truncate_from is None else log.entries[: write.truncate_from - 1]
-        self._machine.log = replace(log, hard=write.hard or log.hard, entries=kept + write.entries)
+        self._machine.log.store(write)
         self._post(LogDone(write.write_id, 1, 0.0, 0.0))
 
     def tail_record_lag(self) -> int:
@@ -96,12 +92,9 @@ class _Engine:
         self._timer: asyncio.TimerHandle | None = None
         inbox = Inbox[Incoming](self._loop, lambda item: self.driver.receive(item))  # noqa: PLW0108 - it is made below
         self.put, self.state = inbox.put, _State(daemon, inbox.put)
-        self._durable = durable = replace(
-            machine.log,
-            applied=self.state.applier.position.index,
-            incarnation=machine.world.rng.getrandbits(63) + 1,
-            features=supported_with(sqlite3.sqlite_version_info),
-        )
+        machine.log.features = supported_with(sqlite3.sqlite_version_info)
+        incarnation = machine.world.rng.getrandbits(63) + 1
+        self._durable = durable = machine.log.state_at(self.state.applier.position.index, incarnation)
         self.core = Core(
             durable,
             rng=random.Random(durable.incarnation),

@@ -13,12 +13,10 @@ from incus_actors.consensus.core.members.configuration import encode_configurati
 from incus_actors.consensus.core.types import (
     GENESIS_CHAIN,
     Configuration,
-    DurableState,
     Entry,
     EntryKind,
     HardState,
     Member,
-    SnapshotMark,
     chain_hash,
 )
 from incus_actors.daemon.state_setup import own_architecture
@@ -28,15 +26,11 @@ from incus_actors.model.transaction import Statement, Transaction
 from incus_actors.state.apply import Applier
 from incus_actors.state.codec import encode_transaction
 from incus_actors.state.schema import SCHEMA_VERSION, initial_rows, pending_migrations
+from incus_actors.testing.cluster.disk import Log
 from incus_actors.testing.simulation.daemons.machine import address_of
 
 NOW = "2026-01-01T00:00:00Z"
 CLUSTER_ID = bytes(range(16))
-
-
-def empty_log(member_id: int, known: Configuration) -> DurableState:
-    """Return the log of a member that has joined, and was told nothing yet."""
-    return DurableState(member_id, CLUSTER_ID, 1, HardState(), SnapshotMark(0, 0, GENESIS_CHAIN, known, 0), ())
 
 
 def _rows(members: int) -> Transaction:
@@ -61,7 +55,7 @@ def _rows(members: int) -> Transaction:
 
 
 @cache
-def first_state(members: int) -> tuple[list[DurableState], bytes]:
+def first_state(members: int) -> tuple[list[Log], bytes]:
     """Return the log of each member, and the state file that all of them have. Raises ValueError if a transaction fails."""
     configuration = Configuration(tuple(Member(number, address_of(number)) for number in range(1, members + 1)))
     first = initial_rows(NOW, architecture=own_architecture(), api_extensions=len(API_EXTENSIONS))
@@ -83,7 +77,7 @@ def first_state(members: int) -> tuple[list[DurableState], bytes]:
         if failed:
             raise ValueError(failed)
         state = applier.path.read_bytes()
-    mark = SnapshotMark(0, 0, GENESIS_CHAIN, Configuration(()), 0)
-    return [
-        DurableState(one.id, CLUSTER_ID, 1, HardState(1, 0), mark, tuple(entries)) for one in configuration.old
-    ], state
+    logs = [Log(one.id, CLUSTER_ID, Configuration(())) for one in configuration.old]
+    for log in logs:
+        log.hard, log.entries = HardState(1, 0), list(entries)
+    return logs, state

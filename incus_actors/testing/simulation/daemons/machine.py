@@ -14,7 +14,6 @@ from incus_actors.actors.host import IMAGES_PATH
 from incus_actors.actors.images.downloads import DOWNLOADS_PATH
 from incus_actors.actors.images.keeping import KEEPER_PATH
 from incus_actors.actors.networks.messages import NETWORKS_PATH
-from incus_actors.consensus.core.types import DurableState
 from incus_actors.daemon.member import IDENTITY_TOPICS
 from incus_actors.daemon.parts import Parts, build_parts
 from incus_actors.drivers.instances import InstanceDrivers
@@ -22,6 +21,7 @@ from incus_actors.drivers.registry import Drivers
 from incus_actors.settings import Settings
 from incus_actors.state.queries.cluster import known_member
 from incus_actors.state.schema import current_version
+from incus_actors.testing.cluster.disk import Log
 from incus_actors.testing.simulation.daemons.consensus import Runtime
 from incus_actors.testing.simulation.daemons.disks import Disk, Pool
 from incus_actors.testing.simulation.daemons.kernel import Containers, Kernel
@@ -104,7 +104,7 @@ class Daemon:
 class Machine:
     """`log`: what consensus has on the disk; `rate`: of its clocks; `troubled_us`: when a fault was last begun or ended here."""
 
-    def __init__(self, world: World, number: int, log: DurableState, disk: Disk) -> None:
+    def __init__(self, world: World, number: int, log: Log, disk: Disk) -> None:
         self.world, self.log, self.disk = world, log, disk
         self.name, self.address = f"m{number}", address_of(number)
         self.directory = world.directory / self.name
@@ -170,7 +170,7 @@ class Machine:
             self.daemon.process.resume()
             self.changed("its daemon goes on")
 
-    def exchange_database(self, log: DurableState) -> None:
+    def exchange_database(self, log: Log) -> None:
         """It has this log from its next start on, and no state."""
         self.log, self.state_path = log, self.directory / f"state-{next(self._numbers)}.db"
 

@@ -18,7 +18,8 @@ from incus_actors.model.instances import InstanceSnapshotsPost, InstanceStatePut
 from incus_actors.services.cluster.acceptance import ask_leader
 from incus_actors.services.progress import Unwatched
 from incus_actors.state.schema import SCHEMA_VERSION
-from incus_actors.testing.simulation.daemons.founding import NOW, empty_log
+from incus_actors.testing.cluster.disk import Log
+from incus_actors.testing.simulation.daemons.founding import CLUSTER_ID, NOW
 from incus_actors.testing.simulation.daemons.machine import Machine
 from incus_actors.testing.simulation.daemons.world import Request, World
 
@@ -87,7 +88,7 @@ def rejoin(world: World, machine: Machine, through: Machine) -> None:
     Raises ApiError."""
     wish = ReplaceMember(machine.name, machine.address, SCHEMA_VERSION, len(API_EXTENSIONS), NOW)
     found = world.do(through, lambda parts: ask_leader(parts.actors, parts.consensus, wish, deadline_s=25, pause_s=0.2))
-    machine.exchange_database(empty_log(found.member_id, decode_configuration(found.configuration)))
+    machine.exchange_database(Log(found.member_id, CLUSTER_ID, decode_configuration(found.configuration)))
     machine.start()
 
 

@@ -22,11 +22,12 @@ from typing import Any, Self, TypeVar
 from msgspec import Struct
 from msgspec.structs import replace
 
-from incus_actors.consensus.core.types import DurableState, RaftRole
+from incus_actors.consensus.core.types import RaftRole
 from incus_actors.daemon.parts import Parts
 from incus_actors.errors import ApiError, UnavailableError
 from incus_actors.model.instances import InstanceSource, InstancesPost
 from incus_actors.services.progress import Unwatched
+from incus_actors.testing.cluster.disk import Log
 from incus_actors.testing.simulation.daemons.disks import Content, Disk
 from incus_actors.testing.simulation.daemons.founding import first_state
 from incus_actors.testing.simulation.daemons.judge import Judge
@@ -52,7 +53,7 @@ class Shape(Struct, frozen=True):
 class Image(Struct, frozen=True):
     """A cluster that is switched off: for each member its log, its state and its disk."""
 
-    members: list[tuple[DurableState, bytes, Disk]]
+    members: list[tuple[Log, bytes, Disk]]
     contents: tuple[Content, ...] = ()
     age_us: int = 0
 
@@ -111,7 +112,7 @@ class World:
             self.directory = Path(stack.enter_context(tempfile.TemporaryDirectory(prefix="simulation-", dir=memory)))
             stack.enter_context(simulated(_Log(self)))
             for number, (log, state, disk) in enumerate(self._image.members, 1):
-                self.machines.append(Machine(self, number, log, disk.copy()))
+                self.machines.append(Machine(self, number, log.copy(), disk.copy()))
                 self.machines[-1].state_path.write_bytes(state)
             self.closing = stack.pop_all()
         try:

@@ -1,6 +1,6 @@
 """The rows of `bench everyday`, this checkout beside another one.
 
-Run `python benchmarks/beside.py OTHER/.venv/bin/python [--rounds 4]` as root. Two runs of the same code, one after the other, differ by more than
+Run `python benchmarks/beside.py OTHER/.venv/bin/python [--rounds 4] [--forming]` as root. Two runs of the same code, one after the other, differ by more than
 most changes do. So here both clusters stand at the same time and take turns at each command, and each round has new ones.
 """
 
@@ -115,6 +115,7 @@ def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("python", help="the interpreter that has the other checkout installed")
     parser.add_argument("--rounds", type=int, default=4)
+    parser.add_argument("--forming", action="store_true", help="only the first rows, of which a round has few samples")
     arguments = parser.parse_args()
     rows: Rows = defaultdict(lambda: ([], []))
     for number in range(arguments.rounds):
@@ -127,8 +128,9 @@ def main() -> None:
                     member.command = (python, "-P", *OWN_DAEMON[1:])  # -P: not the checkout that we stand in
             pair = Pair(clusters, rows, first=number % 2)
             pair.form()
-            pair.requests()
-            pair.instances()
+            if not arguments.forming:
+                pair.requests()
+                pair.instances()
     print("| p50 | samples | the other | this | ratio |\n| --- | --- | --- | --- | --- |")
     for what, sides in rows.items():
         other, this = map(statistics.median, sides)

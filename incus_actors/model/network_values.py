@@ -73,6 +73,8 @@ def hwaddr(value: str) -> None:
         raise ValueError("Invalid MAC address, must be 6 bytes of hex separated by colons")
     if int(value[:2], 16) & 1:
         raise ValueError("Invalid MAC address, must not be a multicast address")
+    if not value.strip("0:"):
+        raise ValueError("Invalid MAC address, must not be all zeros")
 
 
 def is_hwaddr(value: str) -> bool:

@@ -44,6 +44,7 @@ BAD = [
     ("bridge.mtu", "x", 'Invalid MTU "x"'),
     ("bridge.mtu", "-1", 'Invalid MTU "-1"'),
     ("bridge.mtu", "1279", 'Out of MTU range (1280-16384) "1279"'),
+    ("bridge.hwaddr", "00:00:00:00:00:00", "Invalid MAC address, must not be all zeros"),
     ("bridge.hwaddr", "x", "Invalid MAC address, must be 6 bytes of hex separated by colons"),
     ("bridge.hwaddr", "10:66:6a:00:00:00:00", "Invalid MAC address, must be 6 bytes of hex separated by colons"),
     (

@@ -94,11 +94,17 @@ def _gateway(value: str) -> None:
         raise ValueError(f"Invalid gateway: {value}")
 
 
+def _name_inside(value: str) -> None:
+    values.interface_name(value)
+    if value in ("lo", "all", "default"):
+        raise ValueError(f'Network interface "{value}" is the kernel\'s own: choose another name')
+
+
 _COMMON: Final[dict[str, Rule]] = {
     "type": _anything,
     "network": _anything,
     "nictype": _anything,
-    "name": values.interface_name,
+    "name": _name_inside,
     "mtu": values.mtu,
     "hwaddr": values.hwaddr,
     "boot.priority": _uint32,

@@ -69,6 +69,10 @@ BAD = [
         {**ON_B1, "limits.priority": "10000"},
         'Invalid value for device option "limits.priority": It can be 9999 at most',
     ),
+    (
+        {**ON_B1, "name": "lo"},
+        'Invalid value for device option "name": Network interface "lo" is the kernel\'s own: choose another name',
+    ),
     ({**BRIDGED, "mtu": "x"}, 'Invalid value for device option "mtu": Invalid MTU "x"'),
     (
         {**ON_B1, "hwaddr": "x"},

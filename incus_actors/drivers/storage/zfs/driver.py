@@ -217,10 +217,11 @@ class ZfsStorage(ZfsPools):
 
     def snapshot_path(self, volume: VolumeSpec, snapshot: str) -> Path:
         """Return where OpenZFS shows a snapshot; zfs-fuse shows none: use `readable`."""
-        self._check_snapshot(snapshot)
+        self.check_snapshot(snapshot)
         return self.volume_path(volume) / ".zfs" / "snapshot" / f"{_SNAPSHOT}{snapshot}"
 
-    def _check_snapshot(self, snapshot: str) -> None:
+    def check_snapshot(self, snapshot: str) -> None:
+        """Raise BadRequestError for a name that means something else to `zfs`."""
         if not snapshot or snapshot.startswith(".") or not tools.PART.fullmatch(snapshot):
             raise BadRequestError(f"Invalid snapshot name: {snapshot}")
 
@@ -236,7 +237,7 @@ class ZfsStorage(ZfsPools):
 
     async def create_snapshot(self, volume: VolumeSpec, snapshot: str) -> None:
         """Keep the volume as it is now. Raises DriverError if the name is taken."""
-        self._check_snapshot(snapshot)
+        self.check_snapshot(snapshot)
         try:
             await tools.snapshot(f"{self.dataset(volume)}@{_SNAPSHOT}{snapshot}")
         except CommandError as error:
@@ -255,7 +256,7 @@ class ZfsStorage(ZfsPools):
 
     async def rename_snapshot(self, volume: VolumeSpec, snapshot: str, new: str) -> None:
         """Give it another name. Raises DriverError if that is taken."""
-        self._check_snapshot(new)
+        self.check_snapshot(new)
         dataset = self.dataset(volume)
         if new in await self.snapshots(volume):
             raise DriverError(f'Snapshot "{new}" already exists')
@@ -317,7 +318,7 @@ class ZfsStorage(ZfsPools):
             afterwards.callback(over.set)
             afterwards.callback(self._read.pop, over)
             if snapshot:
-                self._check_snapshot(snapshot)
+                self.check_snapshot(snapshot)
                 yield name
                 return
             afterwards.push_async_callback(lambda: to_the_end(tools.if_there("zfs", "destroy", name)))

@@ -49,6 +49,7 @@ class ZfsReceiver:
         """Take one snapshot, or ("") the volume itself. Raises DriverError."""
         self._whole = not snapshot
         if snapshot:
+            self._storage.check_snapshot(snapshot)  # other pools take more
             self._snapshots.append(snapshot)
         if self._form == ZFS:
             await commands.feed(chunks, "zfs", "receive", *(["-F"] if self._begun else []), "-u", self._dataset)

@@ -6,7 +6,7 @@ import asyncio
 from collections.abc import AsyncIterator
 from pathlib import Path
 from types import SimpleNamespace
-from typing import Any
+from typing import Any, cast
 
 import pytest
 
@@ -18,6 +18,7 @@ from incus_actors.drivers.storage.zfs import generations
 from incus_actors.drivers.storage.zfs.driver import ZfsStorage
 from incus_actors.drivers.storage.zfs.generations import ZfsGenerations
 from incus_actors.drivers.storage.zfs.lines import Line, parse, snapshot_of, written_since
+from incus_actors.drivers.storage.zfs.receiver import ZfsReceiver
 from incus_actors.errors import BadRequestError
 
 #: As OpenZFS answers: the volume itself, then its snapshots
@@ -119,6 +120,9 @@ async def test_names_lead_to_no_other_dataset_nor_to_several_snapshots(
     with pytest.raises(BadRequestError, match="Invalid snapshot name"):
         await driver.create_snapshot(volume, name)
     await driver.delete_snapshot(volume, name)
+    receiver = ZfsReceiver(driver, volume, "tar", "tank/work", tmp_path, moves=False)
+    with pytest.raises(BadRequestError, match="Invalid snapshot name"):  # on btrfs it could have that name
+        await receiver.receive(name, cast("Any", None))
 
 
 async def test_a_copy_that_breaks_off_while_it_comes_anew_leaves_the_one_that_is_here(

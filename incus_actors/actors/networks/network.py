@@ -12,7 +12,7 @@ import contextlib
 import logging
 import sqlite3
 from collections.abc import Callable, Coroutine
-from functools import partial
+from functools import cache, partial
 from typing import Any, Final
 
 from msgspec.structs import replace
@@ -23,6 +23,7 @@ from incus_actors.actors.networks.messages import ApplyNetwork, CollectLeases, C
 from incus_actors.actors.networks.rollback import Rollback
 from incus_actors.actors.runtime.actor import Actor, ChildSpec, Later
 from incus_actors.domain.networks.acls import KEY
+from incus_actors.domain.networks.static_addresses import StaticAddress
 from incus_actors.drivers.base import DriverError, RunStatus
 from incus_actors.drivers.networks.bridge import NetworkDriver, NetworkSpec
 from incus_actors.errors import UNREADABLE, ApiError, ConflictError, MemberError, UnavailableError
@@ -39,7 +40,7 @@ from incus_actors.tasks import let_others
 
 with lazy.imports():
     from incus_actors.actors.networks.dnsmasq import DnsmasqActor
-    from incus_actors.actors.networks.specs import network_spec, nics_on
+    from incus_actors.actors.networks.specs import network_spec, nics_on, read_static, with_static
     from incus_actors.domain.networks.networks import check_interfaces
     from incus_actors.drivers.lxc.nics import noted
     from incus_actors.drivers.networks.links import look
@@ -70,6 +71,7 @@ class NetworkActor(Actor):
         self._driver = driver
         self._report = report
         self._rollback = Rollback(host, driver)
+        self._static: dict[str, tuple[StaticAddress, ...]] = {}  #: read when rows change, not for each start
         self._working = asyncio.Lock()
         self._wake = asyncio.Event()
         self._certain = False  #: a read barrier has been passed: what has no row may be removed
@@ -203,7 +205,8 @@ class NetworkActor(Actor):
         forwards = forward_queries.forwards(self._host.database(), row.id, own)
         named = acl_queries.acls(self._host.database()) if row.config.get(KEY) else []
         acls = {acl.name: acl.rules for acl in named}
-        return network_spec(row, own, instances, forwards, acls, cluster_id, self._odd, partial(self._claim, row.name))
+        spec = network_spec(row, own, instances, forwards, acls, cluster_id, self._odd, partial(self._claim, row.name))
+        return with_static(spec, self._static.get(row.name, ()), instances, cache(self._host.is_restricted))
 
     def _claim(self, network: str, record: InstanceRecord) -> int:
         """Return 2 for an instance that is on a bridge or comes there now, 1 if it runs without the nic that a profile has for it, else 0."""
@@ -217,6 +220,9 @@ class NetworkActor(Actor):
         """Raises UnavailableError when a result can't be written down; the rest is noted as a problem."""
         rows = self._rows()
         own = self._host.member_id()
+        if rows:
+            with self._host.database().snapshot() as snapshot:
+                self._static = await read_static(snapshot, cache(self._host.is_restricted))
         instances = await self._instances() if rows else []
         self._odd.clear()
         wanted = {row.name for row in rows if row.members.get(own) in _STAYING}
@@ -292,7 +298,7 @@ class NetworkActor(Actor):
             self._rollback.check(old, spec)
         self._done.pop(spec.name, None)
         problems: list[str] = []
-        if old is None or spec.name in self._problems or replace(old, hosts=spec.hosts) != spec:
+        if old is None or spec.name in self._problems or replace(old, hosts=spec.hosts, static=spec.static) != spec:
             problems = await self._driver.ensure(spec)
             if old is not None and old.config != spec.config:
                 await self._rollback.confirm(old, spec)

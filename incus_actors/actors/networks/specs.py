@@ -8,18 +8,25 @@ from __future__ import annotations
 
 import re
 from collections.abc import Callable, Iterable, Mapping, MutableMapping, Sequence
+from contextlib import suppress
+from ipaddress import IPv4Address
+
+from msgspec.structs import replace
 
 from incus_actors.domain.networks.acls import Acl, names_of
 from incus_actors.domain.networks.forwards import leads
 from incus_actors.domain.networks.networks import bridge_hwaddr
 from incus_actors.domain.networks.nic_filters import filled
 from incus_actors.domain.networks.nics import NetworkFacts
+from incus_actors.domain.networks.static_addresses import StaticAddress, StaticAddresses
 from incus_actors.drivers.networks.bridge import NetworkSpec
 from incus_actors.drivers.networks.dnsmasq import host_line
 from incus_actors.errors import UNREADABLE
 from incus_actors.state.queries.forwards import ForwardRow
 from incus_actors.state.queries.instances import InstanceRecord
-from incus_actors.state.queries.networks import NetworkRow
+from incus_actors.state.queries.networks import NetworkRow, static_nics
+from incus_actors.state.reader import Reader
+from incus_actors.tasks import let_others
 
 Claim = Callable[[InstanceRecord], int]
 
@@ -53,6 +60,31 @@ def network_spec(
         acls=tuple(acls[name] for name in names_of(config)),
         hairpin=_host_ends(row.name, instances) if led else (),
     )
+
+
+async def read_static(db: Reader, restricted: Callable[[str], bool]) -> dict[str, tuple[StaticAddress, ...]]:
+    """Return the static addresses of the whole cluster, by network. Of a tenant's instance one counts, from its first start on: he would
+    use up the addresses of members on which he has nothing."""
+    found = dict[str, dict[object, StaticAddress]]()
+    for portion in static_nics(db):
+        for nic in (one for one in portion if one.started or not restricted(one.project)):
+            trusted = not restricted(nic.project)
+            with suppress(ValueError):  # "none"; of a bad row its own member warns
+                static = StaticAddress(str(IPv4Address(nic.address)), nic.hwaddr, trusted)
+                found.setdefault(nic.network, {}).setdefault(nic if trusted else nic.instance_id, static)
+        await let_others()
+    return {network: tuple(its.values()) for network, its in found.items()}
+
+
+def with_static(
+    spec: NetworkSpec,
+    addresses: tuple[StaticAddress, ...],
+    instances: Iterable[InstanceRecord],
+    restricted: Callable[[str], bool],
+) -> NetworkSpec:
+    """Return a network with what `read_static` has found for it; `instances`: of this member."""
+    nics = (nic for one in instances if addresses and restricted(one.project) for nic in nics_on(spec.name, one))
+    return replace(spec, static=StaticAddresses(addresses, frozenset(hwaddr for _, _, hwaddr in nics)))
 
 
 def _without_twins(network: str, instances: Iterable[InstanceRecord], claim: Claim) -> list[InstanceRecord]:

@@ -24,6 +24,7 @@ from msgspec import Struct, field
 from incus_actors import lazy
 from incus_actors.domain.networks.acls import Acl
 from incus_actors.domain.networks.forwards import Lead
+from incus_actors.domain.networks.static_addresses import StaticAddresses
 from incus_actors.drivers.base import Availability, DriverError
 from incus_actors.drivers.commands import missing
 from incus_actors.drivers.networks import nft
@@ -45,7 +46,7 @@ _STATE: Final = "network.json"
 class NetworkSpec(Struct, frozen=True):
     """One network on this member. `hwaddr` is used unless `bridge.hwaddr` is configured, for a new bridge or in its place.
     `hosts`: file name → dnsmasq's line of a nic. `leads`: what its forwards are in the firewall; `hairpin`: the host's
-    ends of nics that they may lead back to. `acls`: the access control lists that it names."""
+    ends of nics that they may lead back to. `acls`: the access control lists that it names. `static`: of the whole cluster."""
 
     name: str
     type: str
@@ -55,6 +56,7 @@ class NetworkSpec(Struct, frozen=True):
     leads: tuple[Lead, ...] = ()
     acls: tuple[Acl, ...] = ()
     hairpin: tuple[str, ...] = ()
+    static: StaticAddresses = StaticAddresses()
 
 
 class NetworkDriver:
@@ -261,10 +263,13 @@ class NetworkDriver:
             await process.stop()
             return False
         argv = dnsmasq.arguments(self.directory_of(spec.name), spec.name, spec.config)
-        await process.ensure(argv, spec.config.get("raw.dnsmasq", ""), spec.hosts)
+        leases = {one.address: one.hwaddr for one in self.leases(spec.name)} if spec.static.addresses else {}
+        own = dnsmasq.claims_of(spec.hosts.values())
+        hosts = {**spec.hosts, **dnsmasq.withholding(spec.static.withheld(leases, own))}
+        await process.ensure(argv, spec.config.get("raw.dnsmasq", ""), hosts)
         if address := address_of(spec.config.get("ipv4.address")):
             try:
-                process.free_addresses(spec.name, address)
+                process.free_addresses(spec.name, address, spec.static.forfeited(leases, own))
             except DriverError as error:  # they run out by themselves
                 log.warning("network %s: %s", spec.name, error)
         await self.reserve(spec)

@@ -17,7 +17,7 @@ import signal
 import socket
 import struct
 import time
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Collection, Iterable, Mapping, Sequence
 from pathlib import Path
 from typing import Final
 
@@ -189,12 +189,24 @@ class Lease(Struct, frozen=True):
         return self.duid[-17:] if self.duid.startswith(_DUID_OF_HWADDR) else ""
 
 
-def reservations(hosts: Iterable[str], leases: Iterable[Lease]) -> dict[str, str]:
-    """Return IPv4 address → MAC address for the lines of `host_line` that have one to themselves: no other line has it, nor another's lease."""
+def withholding(addresses: Sequence[str]) -> dict[str, str]:
+    """Return the file among the hosts by which nobody gets these IPv4 addresses: identifiers of clients are ignored, so its lines fit none."""
+    lines = [f"id:nobody,{parse_address(address)}" for address in addresses]
+    return {"withheld": "\n".join(lines)} if lines else {}
+
+
+def claims_of(hosts: Iterable[str]) -> dict[str, set[str]]:
+    """Return IPv4 address → the MAC addresses that have it in these lines of `host_line`."""
     claims = dict[str, set[str]]()
     for hwaddr, *rest in (line.split(",") for line in hosts):
         if rest and _IPV4.fullmatch(rest[0]):
             claims.setdefault(rest[0], set()).add(hwaddr)
+    return claims
+
+
+def reservations(hosts: Iterable[str], leases: Iterable[Lease]) -> dict[str, str]:
+    """Return IPv4 address → MAC address for the lines of `host_line` that have one to themselves: no other line has it, nor another's lease."""
+    claims = claims_of(hosts)
     for lease in leases:
         if lease.address in claims:
             claims[lease.address].add(lease.hwaddr)
@@ -301,10 +313,11 @@ class Dnsmasq:
         left = self._left | dict.fromkeys(before, now)
         self._left = {one: since for one, since in left.items() if one not in after and now - since < _LEFT_S}
 
-    def free_addresses(self, network: str, server: Address) -> None:
-        """Give back the IPv4 leases of nics that are gone: whoever makes nic after nic would have all addresses. Raises DriverError."""
-        leases = read_leases(self._directory) if self._left else []
-        for lease in (one for one in leases if one.hwaddr in self._left and ":" not in one.address):
+    def free_addresses(self, network: str, server: Address, forfeited: Collection[str] = ()) -> None:
+        """Give back the IPv4 leases of these addresses, and of nics that are gone: whoever makes nic after nic would have all. Raises DriverError."""
+        leases = read_leases(self._directory) if self._left or forfeited else []
+        ending = (one for one in leases if one.hwaddr in self._left or one.address in forfeited)
+        for lease in (one for one in ending if ":" not in one.address):
             try:
                 with socket.socket(socket.AF_INET, socket.SOCK_DGRAM | socket.SOCK_NONBLOCK) as wire:
                     wire.setsockopt(socket.SOL_SOCKET, socket.SO_BINDTODEVICE, network.encode())

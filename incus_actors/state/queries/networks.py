@@ -5,6 +5,8 @@ Owns the queries; services and actors call them with a Database or a snapshot. M
 
 from __future__ import annotations
 
+from collections.abc import Iterator
+
 from msgspec import Struct
 
 from incus_actors import lazy
@@ -81,6 +83,38 @@ def network_by_id(db: Reader, network_id: int) -> NetworkRow | None:
 def addresses(db: Reader) -> Rows:
     """Return what `transactions_networks.addresses_guard` compares."""
     return tuple(tuple(row) for row in db.query(ADDRESSES_SQL))
+
+
+class StaticNic(Struct, frozen=True):
+    """A nic of an instance's own with an `ipv4.address`, as its rows have it. `started`: its instance ever was."""
+
+    id: int
+    instance_id: int
+    project: str
+    started: bool
+    network: str
+    address: str
+    hwaddr: str
+
+
+_STATIC_NICS = (
+    "SELECT d.id, i.id, p.name, i.last_use_date IS NOT NULL, n.value, a.value, LOWER(COALESCE(h.value, v.value, ''))"
+    " FROM instances_devices d"
+    " CROSS JOIN instances_devices_config a ON a.instance_device_id = d.id AND a.key = 'ipv4.address'"
+    " CROSS JOIN instances_devices_config n ON n.instance_device_id = d.id AND n.key IN ('network', 'parent')"
+    " CROSS JOIN instances i ON i.id = d.instance_id CROSS JOIN projects p ON p.id = i.project_id"
+    " LEFT JOIN instances_devices_config h ON h.instance_device_id = d.id AND h.key = 'hwaddr'"
+    " LEFT JOIN instances_config v ON v.instance_id = i.id AND v.key = 'volatile.' || d.name || '.hwaddr'"
+    " WHERE d.id > ? AND d.type = 1 ORDER BY d.id LIMIT 256"
+)
+
+
+def static_nics(db: Reader) -> Iterator[list[StaticNic]]:
+    """Yield those of the whole cluster, as many together as are read in a millisecond or two."""
+    after = 0
+    while rows := db.query(_STATIC_NICS, (after,)):
+        yield [StaticNic(*row) for row in rows]
+        after = rows[-1][0]
 
 
 class NetworkUse(Struct, frozen=True):

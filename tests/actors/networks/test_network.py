@@ -209,6 +209,32 @@ async def test_dhcp_knows_nothing_of_a_tenants_instance_before_its_first_start(k
     assert list(kit.machine.served["br0"].hosts) == ["default_c1.eth0"]
 
 
+async def test_dhcp_knows_the_static_addresses_of_other_members(kit):
+    """A tenant leased one here, and had what was sent to the neighbour when that one moved in."""
+    await add(kit)
+    await instance(kit)
+    await kit.sql(
+        "INSERT INTO nodes (id, name, address, schema, api_extensions, arch) VALUES (2, 'm2', '10.0.0.2:8443', 1, 1, 2)",
+        "UPDATE instances SET node_id = 2",
+        "INSERT INTO instances_devices (id, instance_id, name, type) VALUES (2, 1, 'eth1', 1), (3, 1, 'eth2', 1)",
+        "INSERT INTO instances_devices_config (instance_device_id, key, value) VALUES"
+        " (2, 'parent', 'br0'), (2, 'ipv4.address', '10.1.0.8'), (3, 'network', 'br0'), (3, 'ipv4.address', '1.2.3.4,x')",
+    )
+
+    async def known(*change):
+        await kit.sql(*change)
+        await converge(kit)
+        return [(one.address, one.hwaddr[-2:], one.trusted) for one in kit.machine.served["br0"].static.addresses]
+
+    ensured = kit.machine.calls.count("ensure br0")
+    assert await known("UPDATE instances SET description = ''") == [("10.1.0.7", "01", True), ("10.1.0.8", "", True)]
+    assert await known("INSERT INTO projects_config (project_id, key, value) VALUES (1, 'restricted', 'true')") == []
+    assert await known("UPDATE instances SET last_use_date = '2026-01-01T00:00:00Z'") == [("10.1.0.7", "01", False)]
+    assert kit.machine.calls.count("ensure br0") == ensured
+    await known("UPDATE instances SET node_id = 1")
+    assert kit.machine.served["br0"].static.tenants == {"10:66:6a:00:00:01"}
+
+
 async def test_an_instance_waits_for_its_network(kit):
     await instance(kit)
     ref = kit.actors.ref(NETWORKS_PATH)

@@ -14,8 +14,10 @@ import sys
 from pathlib import Path
 
 import pytest
+from msgspec.structs import replace
 from netns_kit import inside, ip, needs_network, station
 
+from incus_actors.domain.networks.static_addresses import StaticAddress, StaticAddresses
 from incus_actors.drivers.base import DriverError
 from incus_actors.drivers.lxc.nics import nic_rules
 from incus_actors.drivers.networks import nft
@@ -94,6 +96,33 @@ async def test_what_he_has_had_from_dhcp_is_not_his_for_ever(driver, process):
         (driver.directory_of("br0") / "dnsmasq.leases").write_text("")
         await driver.reserve(arrived)
         assert (driver.is_contested(arrived), await said(stranger, 80)) == (False, "10:66:6a:00:00:07")
+
+
+async def test_he_has_no_lease_of_a_static_address_on_another_member(driver, process):
+    """He had what was sent to the neighbour who came with it."""
+    his = "10:66:6a:00:00:99"
+
+    async def serve(*lasts: int, trusted: bool) -> None:
+        static = tuple(StaticAddress(f"10.99.1.{last}", "10:66:6a:00:00:07", trusted) for last in lasts)
+        assert await driver.serve(process, replace(spec(), static=StaticAddresses(static, frozenset({his}))))
+
+    def gets(last: int) -> bool:
+        done = lease_of(stranger, "-r", f"10.99.1.{last}")
+        assert done.returncode == 0
+        return f"lease of 10.99.1.{last} obtained" in done.stdout + done.stderr
+
+    with station("br0", his) as stranger:
+        await serve(79, 80, trusted=False)
+        assert not gets(80)
+        await process.stop()
+        (driver.directory_of("br0") / "dnsmasq.leases").write_text(f"0 {his} 10.99.1.81 * *\n")
+        await serve(80, 81, trusted=False)
+        assert gets(81)  # he was first, and no other tenant takes it away
+        await serve(80, 81, trusted=True)
+        async with asyncio.timeout(30):
+            while driver.leases("br0"):
+                await asyncio.sleep(0.01)
+        assert not gets(81)
 
 
 async def test_nobody_has_an_address_that_dhcp_gave_to_another(driver, process):

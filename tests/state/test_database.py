@@ -10,6 +10,7 @@ import pytest
 from incus_actors.errors import UnavailableError
 from incus_actors.state.apply import Applier
 from incus_actors.state.database import Database, Snapshot
+from incus_actors.state.reader import has_table
 
 
 def write(path: Path, sql: str) -> None:
@@ -34,6 +35,16 @@ def test_reads_by_name_and_sees_every_commit(path: Path) -> None:
     assert database.scalar("SELECT a FROM t WHERE a = 5") is None
     write(path, "INSERT INTO t (a) VALUES (2)")
     assert [row["a"] for row in database.query("SELECT a FROM t ORDER BY a")] == [1, 2]
+    database.close()
+
+
+def test_a_table_is_there_once_another_connection_has_made_it(path: Path) -> None:
+    database = Database(path)
+    assert (has_table(database, "t"), has_table(database, "u")) == (True, False)
+    with database.snapshot() as before:
+        write(path, "CREATE TABLE u (a); DROP TABLE t")
+        assert (has_table(before, "t"), has_table(before, "u")) == (True, False)
+    assert (has_table(database, "u"), has_table(database, "t")) == (True, False)
     database.close()
 
 

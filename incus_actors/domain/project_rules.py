@@ -127,10 +127,9 @@ def check_restrictions(name: str, project: Config, subject: Subject) -> None:
         _check_key(name, project, subject, key, value)
     if subject.type == "container":  # Incus lets who leaves the key out get around it
         _check_key(name, project, subject, _ISOLATED, subject.config.get(_ISOLATED, ""))
+    addressed = set[str]()
     for device_name, device in sorted(subject.devices.items()):
-        problem = _device_problem(project, device)
-        if not problem and subject.type == "profile":
-            problem = _address_problem(name, project, device)
+        problem = _device_problem(project, device) or _address_problem(name, project, subject, device, addressed)
         if not problem and subject.type == "virtual-machine":
             problem = _share_problem(project, device)
         if problem:
@@ -245,13 +244,25 @@ def _nic_problem(project: Config, device: Mapping[str, str]) -> str:
     return _route_problem(project, network, device)
 
 
-def _address_problem(name: str, project: Config, device: Mapping[str, str]) -> str:
-    """On a network that others share an address counts as taken by every instance with the profile, which nobody has asked them about."""
-    own = name != "default" and has_own(name, project, "networks")
-    if device.get("type") != "nic" or (own and device.get("network")):
+def _address_problem(
+    name: str, project: Config, subject: Subject, device: Mapping[str, str], addressed: set[str]
+) -> str:
+    """On a network that others share an address is taken from them: by every instance with the profile, which nobody has asked them about,
+    and by hundreds of nics of one that never starts. `addressed`: the networks where an earlier nic has one; this one's is added."""
+    if device.get("type") != "nic":
         return ""
-    given = next((key for key in nic_conflicts.ADDRESS_KEYS if device.get(key, "none") not in ("", "none")), "")
-    return f'"{given}" in a profile is forbidden on a shared network: set it for the instance itself' if given else ""
+    given = [key for key in nic_conflicts.ADDRESS_KEYS if device.get(key, "none") not in ("", "none")]
+    if not given or (device.get("network") and name != "default" and has_own(name, project, "networks")):
+        return ""
+    if subject.type == "profile":
+        return f'"{given[0]}" in a profile is forbidden on a shared network: set it for the instance itself'
+    network = device.get("network") or (device.get("parent") if device.get("nictype") == "bridged" else "")
+    if not network or given == ["hwaddr"]:
+        return ""
+    if network in addressed:
+        return f'Only one nic of an instance may have static addresses on the shared network "{network}"'
+    addressed.add(network)
+    return ""
 
 
 def _route_problem(project: Config, network: str, device: Mapping[str, str]) -> str:

@@ -157,6 +157,22 @@ def test_a_profile_has_no_addresses_on_a_network_that_others_share(key):
     rules.check_restrictions("p", restricted, one(devices={"eth0": {**nic, key: "10.0.0.9"}}))
 
 
+@pytest.mark.parametrize("key", ["ipv4.address", "ipv6.address"])
+def test_an_instance_has_static_addresses_on_one_nic_of_a_shared_network(key):
+    """One with 247 nics, which could never start, kept every address of the bridge from other tenants."""
+    restricted = {"restricted": "true", "restricted.devices.nic": "allow"}
+    first = {"type": "nic", "network": "br0", "ipv4.address": "10.0.0.9"}
+    for on in ({"network": "br0"}, {"nictype": "bridged", "parent": "br0"}):
+        greedy = one(devices={"eth0": first, "eth1": {"type": "nic", **on, key: "10.0.0.10"}})
+        with pytest.raises(MemberError, match=r'"eth1" .* Only one nic .* on the shared network "br0"'):
+            rules.check_restrictions("p", restricted, greedy)
+        rules.check_restrictions("p", {}, greedy)
+    for second in ({"network": "br1", key: "10.0.1.10"}, {"network": "br0", key: "none"}):
+        rules.check_restrictions("p", restricted, one(devices={"eth0": first, "eth1": {"type": "nic", **second}}))
+    own = one(devices={"eth0": first, "eth1": first})
+    rules.check_restrictions("p", {**restricted, "features.networks": "true"}, own)
+
+
 @pytest.mark.parametrize("source", ["/etc", "/tmpx", "/tmp/../etc"])
 def test_paths_outside_of_the_allowed_ones(source):
     project = {"restricted": "true", "restricted.devices.disk": "allow", "restricted.devices.disk.paths": "/tmp"}

@@ -112,9 +112,6 @@ class MemoryNetworks:
             process.start(len(self.calls))
         return True
 
-    async def reserve(self, spec: NetworkSpec) -> None:
-        self.calls.append(f"reserve {spec.name}")
-
     def is_contested(self, _spec: NetworkSpec) -> bool:
         return False
 

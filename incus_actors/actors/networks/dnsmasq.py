@@ -58,9 +58,7 @@ class DnsmasqActor(Actor):
                 return None
             case Contested():
                 self._will_look = False
-                if (wanted := self._spec()) is not None:
-                    await self._driver.reserve(wanted)
-                    self._look_later(wanted)
+                await self._look()
                 return None
             case Ended(pid):
                 if pid and pid == self._watched and self._age_s() < STEADY_S:
@@ -80,6 +78,17 @@ class DnsmasqActor(Actor):
         self._watched = pid
         self._report("")
         self._look_later(spec)
+
+    async def _look(self) -> None:
+        """A lease may have ended that a static address waits for. What has ended is served when it is started again."""
+        spec = self._spec()
+        if spec is None or not self._process.running:
+            return
+        try:
+            await self._serve(spec)
+        except DriverError as error:
+            _log.warning("network %s: %s", self._name, error)
+            self._look_later(spec)
 
     def _look_later(self, spec: NetworkSpec) -> None:
         if not self._will_look and self._driver.is_contested(spec):

@@ -24,7 +24,7 @@ from incus_actors.drivers.networks.dnsmasq import host_line
 from incus_actors.errors import UNREADABLE
 from incus_actors.state.queries.forwards import ForwardRow
 from incus_actors.state.queries.instances import InstanceRecord
-from incus_actors.state.queries.networks import NetworkRow, static_nics
+from incus_actors.state.queries.networks import NetworkRow, static_in_profiles, static_nics
 from incus_actors.state.reader import Reader
 from incus_actors.tasks import let_others
 
@@ -63,7 +63,7 @@ def network_spec(
 
 
 async def read_static(db: Reader, restricted: Callable[[str], bool]) -> dict[str, tuple[StaticAddress, ...]]:
-    """Return the static addresses of the whole cluster, by network. Of a tenant's instance one counts, from its first start on: he would
+    """Return the static addresses of the whole cluster and of the operator's profiles, by network. Of a tenant's instance one counts, from its first start on: he would
     use up the addresses of members on which he has nothing."""
     found = dict[str, dict[object, StaticAddress]]()
     for portion in static_nics(db):
@@ -73,6 +73,9 @@ async def read_static(db: Reader, restricted: Callable[[str], bool]) -> dict[str
                 static = StaticAddress(str(IPv4Address(nic.address)), nic.hwaddr, trusted)
                 found.setdefault(nic.network, {}).setdefault(nic if trusted else nic.instance_id, static)
         await let_others()
+    for network, address in static_in_profiles(db):
+        with suppress(ValueError):
+            found.setdefault(network, {})[address] = StaticAddress(str(IPv4Address(address)), "", trusted=True)
     return {network: tuple(its.values()) for network, its in found.items()}
 
 

@@ -12,7 +12,7 @@ from msgspec import Struct
 
 
 class StaticAddress(Struct, frozen=True):
-    """`hwaddr`: "" until its instance has started; `trusted`: of a project that is not restricted."""
+    """`hwaddr`: "" until its instance has started, and of a profile; `trusted`: of a project that is not restricted."""
 
     address: str
     hwaddr: str
@@ -32,6 +32,11 @@ class StaticAddresses(Struct, frozen=True):
         """Return the addresses whose leases are to end: a tenant has them, and they are meant for somebody who can be trusted."""
         wanted = {one.address for one in self.addresses if one.trusted} & leases.keys()
         return {one for one in wanted if leases[one] in self.tenants and leases[one] not in own.get(one, ())}
+
+    def waiting(self, leases: Mapping[str, str], own: Mapping[str, Collection[str]]) -> set[tuple[str, str]]:
+        """Return (MAC address, address) of tenants who have come with an address that another has from DHCP: it is not taken from him."""
+        wishes = ((hwaddr, address) for address, hwaddrs in own.items() for hwaddr in hwaddrs if hwaddr in self.tenants)
+        return {(hwaddr, address) for hwaddr, address in wishes if leases.get(address, hwaddr) != hwaddr}
 
     def withheld(self, leases: Mapping[str, str], own: Mapping[str, Collection[str]]) -> list[str]:
         """Return the addresses that DHCP gives to nobody here. Who has one already keeps it, or a tenant could take away any."""

@@ -263,21 +263,23 @@ class NetworkDriver:
             await process.stop()
             return False
         argv = dnsmasq.arguments(self.directory_of(spec.name), spec.name, spec.config)
-        leases = {one.address: one.hwaddr for one in self.leases(spec.name)} if spec.static.addresses else {}
         own = dnsmasq.claims_of(spec.hosts.values())
-        hosts = {**spec.hosts, **dnsmasq.withholding(spec.static.withheld(leases, own))}
+        given = self.leases(spec.name) if own or spec.static.addresses else []
+        leases = {one.address: one.hwaddr for one in given}
+        hosts = dnsmasq.without(spec.hosts, spec.static.waiting(leases, own))
+        hosts |= dnsmasq.withholding(spec.static.withheld(leases, own))
         await process.ensure(argv, spec.config.get("raw.dnsmasq", ""), hosts)
         if address := address_of(spec.config.get("ipv4.address")):
             try:
                 process.free_addresses(spec.name, address, spec.static.forfeited(leases, own))
             except DriverError as error:  # they run out by themselves
                 log.warning("network %s: %s", spec.name, error)
-        await self.reserve(spec)
+        await self._reserve(spec, given)
         return True
 
-    async def reserve(self, spec: NetworkSpec) -> None:
+    async def _reserve(self, spec: NetworkSpec, leases: list[Lease]) -> None:
         """Tell the bridge's rules of static addresses, if it has such rules and they know others."""
-        reserved = dnsmasq.reservations(spec.hosts.values(), self.leases(spec.name))
+        reserved = dnsmasq.reservations(spec.hosts.values(), leases)
         if self._reserved.get(spec.name, reserved) != reserved:
             try:
                 await nft.load(nft.reserve(nft.table_name(self.digest, spec.name), reserved))

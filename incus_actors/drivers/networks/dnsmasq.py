@@ -195,6 +195,12 @@ def withholding(addresses: Sequence[str]) -> dict[str, str]:
     return {"withheld": "\n".join(lines)} if lines else {}
 
 
+def without(hosts: Mapping[str, str], claims: Collection[tuple[str, str]]) -> dict[str, str]:
+    """Return these lines of `host_line` without these (MAC address, IPv4 address)."""
+    lines = {name: line.split(",") for name, line in hosts.items()}
+    return {name: ",".join(one for one in parts if (parts[0], one) not in claims) for name, parts in lines.items()}
+
+
 def claims_of(hosts: Iterable[str]) -> dict[str, set[str]]:
     """Return IPv4 address → the MAC addresses that have it in these lines of `host_line`."""
     claims = dict[str, set[str]]()

@@ -117,6 +117,18 @@ def static_nics(db: Reader) -> Iterator[list[StaticNic]]:
         after = rows[-1][0]
 
 
+def static_in_profiles(db: Reader) -> list[tuple[str, str]]:
+    """Return (network, `ipv4.address`) of the nics in profiles of projects that are not restricted."""
+    rows = db.query(
+        "SELECT DISTINCT n.value, a.value FROM profiles p CROSS JOIN profiles_devices d ON d.profile_id = p.id AND d.type = 1"
+        " CROSS JOIN profiles_devices_config a ON a.profile_device_id = d.id AND a.key = 'ipv4.address'"
+        " CROSS JOIN profiles_devices_config n ON n.profile_device_id = d.id AND n.key IN ('network', 'parent')"
+        " WHERE p.project_id NOT IN (SELECT project_id FROM projects_config WHERE key = 'restricted'"
+        " AND LOWER(value) IN ('true', '1', 'yes', 'on')) ORDER BY 1, 2"
+    )
+    return [(row[0], row[1]) for row in rows]
+
+
 class NetworkUse(Struct, frozen=True):
     """Something that needs a network. `kind`: instance, profile or network."""
 

@@ -235,6 +235,21 @@ async def test_dhcp_knows_the_static_addresses_of_other_members(kit):
     assert kit.machine.served["br0"].static.tenants == {"10:66:6a:00:00:01"}
 
 
+async def test_dhcp_knows_the_static_addresses_of_the_operators_profiles(kit):
+    """A tenant leased one on another member, and kept it when the operator's instance came there."""
+    await add(kit)
+    await kit.sql(
+        "INSERT INTO profiles_devices (id, profile_id, name, type) VALUES (71, 1, 'eth1', 1), (72, 1, 'eth2', 1)",
+        "INSERT INTO profiles_devices_config (profile_device_id, key, value) VALUES"
+        " (71, 'network', 'br0'), (71, 'ipv4.address', '10.1.0.8'), (72, 'network', 'br0'), (72, 'ipv4.address', 'none')",
+    )
+    await converge(kit)
+    assert [(one.address, one.trusted) for one in kit.machine.served["br0"].static.addresses] == [("10.1.0.8", True)]
+    await kit.sql("INSERT INTO projects_config (project_id, key, value) VALUES (1, 'restricted', 'true')")
+    await converge(kit)
+    assert kit.machine.served["br0"].static.addresses == ()
+
+
 async def test_an_instance_waits_for_its_network(kit):
     await instance(kit)
     ref = kit.actors.ref(NETWORKS_PATH)
@@ -278,9 +293,9 @@ async def test_dnsmasq_that_ends_is_started_again(kit, monkeypatch):
 async def test_a_static_address_is_reserved_when_anothers_lease_of_it_has_ended(kit, monkeypatch):
     """A tenant who had given it back went on reading what was sent to the neighbour who had come with it."""
     monkeypatch.setattr(dnsmasq, "CONTESTED_S", 0.01)
-    monkeypatch.setattr(kit.machine, "is_contested", lambda _spec: kit.machine.calls.count("reserve br0") < 3)
+    monkeypatch.setattr(kit.machine, "is_contested", lambda _spec: kit.machine.calls.count("serve br0") < 8)
     await add(kit)
-    await until(lambda: kit.machine.calls.count("reserve br0") >= 3)
+    await until(lambda: kit.machine.calls.count("serve br0") >= 8)
 
 
 async def test_a_new_life_of_the_actor_takes_the_process_over(kit):

@@ -18,7 +18,8 @@ from incus_actors.domain.instances import is_root_disk
 from incus_actors.domain.placement import Candidate, candidates
 from incus_actors.errors import BadRequestError, MemberError
 
-MODES: Final = ("auto", "migrate", "live-migrate", "stop", "stateful-stop", "force-stop")
+MOVING: Final = ("migrate", "live-migrate")
+MODES: Final = ("auto", *MOVING, "stop", "stateful-stop", "force-stop")
 SKIP: Final = "skip"  #: the mode of a restoration that only changes the state of the member
 _OF_THE_HOST: Final = frozenset({"unix-char", "unix-block", "unix-hotplug", "usb", "gpu", "pci", "infiniband"})
 _MADE_UP: Final = ("tmpfs:", "tmpfs-overlay:", "cloud-init:", "agent:")  #: sources of disks that are nowhere else
@@ -92,7 +93,7 @@ def way_out(one: Evacuee, asked: str = "") -> Way:
 def _way(one: Evacuee, mode: str) -> Way:
     if mode in ("", "auto"):
         mode = "stop" if one.ties else "migrate"
-    if mode in ("migrate", "live-migrate"):  # how it moves: `moves_live`
+    if mode in MOVING:  # how it moves: `moves_live`
         if one.ties:
             raise MemberError(f"Failed to migrate instance {one.title}: {one.ties}")
         return Way.MOVE

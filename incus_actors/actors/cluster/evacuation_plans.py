@@ -22,6 +22,7 @@ from incus_actors.actors.runtime.ref import AskError
 from incus_actors.actors.runtime.system import ActorSystem
 from incus_actors.domain.evacuation import (
     LEFT_OUT,
+    MOVING,
     NOWHERE,
     SKIP,
     Evacuee,
@@ -137,6 +138,8 @@ class EvacuationPlans:
         if way in (Way.STOP, Way.KILL, Way.SAVE):
             self._say(work, f"Stopping {one.title}")
             await self._at_its_own_cost(record, self._ask(work, record, way))
+            if one.mode in MOVING and not work.details.get("mode"):
+                raise _LeftOutError(f"{one.title} was stopped, as it can't be moved: {one.ties}")
         elif way is Way.MOVE:
             try:
                 await self._at_door(work, record, lambda: self._send(work, record, one))

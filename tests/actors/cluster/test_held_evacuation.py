@@ -7,7 +7,7 @@ import asyncio
 import pytest
 from instance_kit import until
 
-from incus_actors.actors.cluster import evacuation_plans
+from incus_actors.actors.cluster import evacuation_plans, evacuees
 from incus_actors.actors.host import Host
 from incus_actors.domain.members import MemberState
 from incus_actors.errors import BadRequestError, ForbiddenError, MemberError
@@ -82,3 +82,17 @@ async def test_no_restore_starts_what_an_evacuation_is_to_stop(tmp_path, monkeyp
         await machine.execute("UPDATE nodes SET state = ? WHERE id = 1", int(MemberState.EVACUATING), topic="members")
         await snapshots.restore("default", "c1", "s")
         assert not machine.driver.running
+
+
+async def test_a_warning_names_who_wanted_to_move_and_was_stopped_for_a_device(tmp_path, monkeypatch):
+    async with cluster(tmp_path) as here:
+        for name, mode in (("wanted", "migrate"), ("indifferent", "auto")):
+            await here.launch(1, name, cluster__evacuate=mode)
+        await here.members[0].execute(
+            "INSERT INTO projects_config (project_id, key, value) VALUES (1, 'restricted', 'true')"
+        )
+        monkeypatch.setattr(evacuees, "tie", lambda *_, **__: "a device")
+        await here.change(1, "evacuate")
+        assert (set(here.places().values()), here.state(1)) == ({"1 stopped"}, MemberState.EVACUATED)
+        warned = here.members[1].database.scalar("SELECT last_message FROM warnings WHERE status = 1")
+        assert warned == '"wanted" in project "default" was stopped, as it can\'t be moved: a device'

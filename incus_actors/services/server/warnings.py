@@ -50,6 +50,7 @@ class WarningKind(Enum):
     KERNEL_LIMITS = _Kind(1002, "Kernel limits too low", "moderate")  # ours, too
     CONTROLLERS = _Kind(1020, "Control group controllers missing", "high")  # ours, too
     LEFT_OUT = _Kind(LEFT_OUT, "Instances left out of an evacuation or restoration", "moderate")  # ours, too
+    SNAPSHOTS_MISSED = _Kind(1003, "Scheduled snapshots not taken", "moderate")  # ours: Incus only logs that
     # Ours: Incus takes nothing over.
     UNPROTECTED = _Kind(Concern.UNPROTECTED, "Instance unprotected", "low")
     BEHIND = _Kind(Concern.BEHIND, "Copy is behind", "moderate")

@@ -1,7 +1,7 @@
 """Snapshots of volumes and instances by schedule, and the removal of what has expired.
 
 Owns the minute: each member looks after its own, so nobody has to agree on anything. Started and stopped by the daemon; a
-failure with one of them is logged and never keeps another from its turn, nor does a project whose snapshots take hours.
+failure with one of them is warned of and never keeps another from its turn, nor does a project whose snapshots take hours.
 """
 
 from __future__ import annotations
@@ -17,9 +17,11 @@ from msgspec import Struct
 
 from incus_actors import lazy
 from incus_actors.domain import schedules
+from incus_actors.drivers.base import guests_words
 from incus_actors.errors import UNREADABLE, ApiError, UnavailableError
 from incus_actors.model.volumes import SnapshotsPost
 from incus_actors.services.projects.database_room import check_database_room
+from incus_actors.services.server.warnings import WarningKind, WarningService
 from incus_actors.services.storage.backup_store import BackupStore
 from incus_actors.services.storage.volume_tools import VolumeAddress, VolumeTools, rfc3339
 from incus_actors.state.queries import plans
@@ -67,6 +69,8 @@ class VolumeSchedule:
         self._ticks: set[asyncio.Task[None]] = set()
         self._busy: set[str] = set()  #: projects that an earlier minute still works for
         self._following: set[int] = set()  #: volumes whose backups are on their way to them
+        self._missed: dict[tuple[str, str], str] = {}  #: project and title → why its last snapshot was not taken
+        self._warned: str | None = None
         self.others: list[Callable[[], Iterable[Kept]]] = []
 
     def start(self) -> None:
@@ -142,6 +146,27 @@ class VolumeSchedule:
             work.setdefault(kept.project, []).append((kept, due))
         projects = [self._of_project(project, theirs, now) for project, theirs in work.items()]
         await asyncio.gather(self._drop_backups(now), *projects)
+        wanted = {(kept.project, kept.title) for kept in (*volumes, *others) if kept.schedule}
+        self._missed = {which: why for which, why in self._missed.items() if which in wanted}
+        await self._warn()
+
+    async def _warn(self) -> None:
+        """Have the member's warning say what has been missed since the daemon's start. It names one thing of each project: no tenant
+        crowds out another."""
+        projects: dict[str, list[str]] = {}
+        for (project, title), why in sorted(self._missed.items()):
+            projects.setdefault(project, []).append(f'{title} of project "{project}": {why}')
+        text = "; ".join(first + (f" (and {len(more)} more)" if more else "") for first, *more in projects.values())
+        if text == self._warned:
+            return
+        host = self._tools.host
+        try:
+            warnings = WarningService(consensus=host.consensus(), database=host.database(), lifecycle=host.lifecycle)
+            await warnings.tell(WarningKind.SNAPSHOTS_MISSED, text, member_id=host.member_id())
+        except ApiError as error:
+            _log.info("missed snapshots are warned of in another minute: %s", error)
+        else:
+            self._warned = text
 
     async def _of_project(self, project: str, work: list[tuple[Kept, bool]], now: str) -> None:
         if project in self._busy:
@@ -161,6 +186,9 @@ class VolumeSchedule:
                 await kept.take()
             except (ApiError, OSError, *UNREADABLE) as error:
                 _log.warning("no scheduled snapshot of %s: %s", kept.title, error)
+                self._missed[kept.project, kept.title] = guests_words(str(error))
+            else:
+                self._missed.pop((kept.project, kept.title), None)
         for name, expires_at, remove in kept.snapshots:
             if expires_at and expires_at <= now:
                 try:

@@ -140,3 +140,24 @@ async def test_the_daemon_begins_with_what_is_wanted_at_the_start(machine):
     machine.volumes.schedule.start()
     await until(lambda: machine.volumes.snapshots.names(at("startup")) == ["snap0"])
     machine.volumes.schedule.stop()
+
+
+async def test_a_warning_names_missed_snapshots_until_they_are_taken_or_not_wanted(machine):
+    def warned() -> list[tuple[str, int]]:
+        return [
+            tuple(row) for row in machine.database.query("SELECT last_message, count FROM warnings WHERE status = 1")
+        ]
+
+    for name in ("a", "b"):
+        await make(machine, name, schedule="* * * * *", pattern="no/name")
+    schedule = schedule_at(machine, datetime(2026, 3, 1).astimezone())
+    await schedule.tick()
+    await schedule.tick()
+    why = 'in storage pool local of project "default": Storage name cannot contain "/"'
+    assert warned() == [(f"volume a {why} (and 1 more)", 1)]
+    await machine.volumes.life.delete(at("a"))
+    await schedule.tick()
+    assert warned() == [(f"volume b {why}", 2)]
+    await machine.execute("DELETE FROM storage_volumes_config WHERE key = 'snapshots.pattern'")
+    await schedule.tick()
+    assert (warned(), machine.volumes.snapshots.names(at("b"))) == ([], ["snap0"])

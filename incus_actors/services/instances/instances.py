@@ -254,6 +254,7 @@ class InstanceService:
             ref = await supervisor.ask(ActorFor(instance_id), deadline_s=REFERENCE_S)
             return await ref.ask(message, deadline_s=WORK_S)
         except AskError as error:
+            self._host.record(instance_id)  # its actor ends with it: who was behind a deletion is told that it is gone
             raise MemberError(f"The work on the instance was interrupted: {error}") from error
 
     def concerned(self, project: str, action: str) -> list[str]:

@@ -300,3 +300,11 @@ async def test_projects_keep_their_instances_apart(machine):
     assert await life.list_instances({"p"}, full=False) == []
     with pytest.raises(NotFoundError):
         life.get("p", "c1")
+
+
+async def test_who_comes_just_behind_a_deletion_is_told_that_the_instance_is_gone(machine):
+    await machine.create()
+    life = machine.instances.life
+    start = life.change_state("default", "c1", InstanceStatePut(action="start"))
+    deleted, started = await asyncio.gather(life.delete("default", "c1"), start, return_exceptions=True)
+    assert (deleted, type(started), str(started)) == (None, NotFoundError, "Instance not found")

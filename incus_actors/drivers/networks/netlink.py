@@ -174,21 +174,28 @@ def request(kernel: socket.socket, kind: int, body: bytes) -> bytes:
 def _exchange(kernel: socket.socket, sequence: int, kind: int, flags: int, body: bytes) -> Iterator[bytes]:
     kernel.send(_HEADER.pack(_HEADER.size + len(body), kind, _NLM_F_REQUEST | flags, sequence, 0) + body)
     while True:
-        data = kernel.recv(1 << 17)
-        while len(data) >= _HEADER.size:
-            length, answer, _, answered, _ = _HEADER.unpack_from(data)
-            if length < _HEADER.size or length > len(data):
-                raise OSError(f"netlink: a message of {length} bytes")
-            if answered == sequence:
-                if answer == _NLMSG_DONE:
-                    return
-                if answer == _NLMSG_ERROR:
-                    number = -int(struct.unpack_from("=i", data, _HEADER.size)[0])
-                    if not number:
-                        return  # the acknowledgement
-                    raise OSError(number, os.strerror(number))
-                yield data[_HEADER.size : length]
-            data = data[(length + 3) & ~3 :]
+        for answer, answered, said in messages_of(kernel.recv(1 << 17)):
+            if answered != sequence:
+                continue
+            if answer == _NLMSG_DONE:
+                return
+            if answer == _NLMSG_ERROR:
+                number = -int(struct.unpack_from("=i", said)[0])
+                if not number:
+                    return  # the acknowledgement
+                raise OSError(number, os.strerror(number))
+            yield said
+
+
+def messages_of(data: bytes) -> Iterator[tuple[int, int, bytes]]:
+    """Yield type, sequence number and body of each message in a datagram. Raises OSError for one that doesn't fit into it."""
+    at = 0
+    while at + _HEADER.size <= len(data):
+        length, kind, _, sequence, _ = _HEADER.unpack_from(data, at)
+        if length < _HEADER.size or at + length > len(data):
+            raise OSError(f"netlink: a message of {length} bytes")
+        yield kind, sequence, data[at + _HEADER.size : at + length]
+        at += (length + 3) & ~3
 
 
 def attributes_of(data: bytes) -> dict[int, bytes]:

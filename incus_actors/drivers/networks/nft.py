@@ -10,7 +10,6 @@ import asyncio
 import errno
 import re
 import socket
-import struct
 import tempfile
 import zlib
 from collections import Counter
@@ -23,6 +22,7 @@ from incus_actors.domain.networks.acls import Acl
 from incus_actors.domain.networks.forwards import Lead
 from incus_actors.drivers.base import DriverError
 from incus_actors.drivers.commands import CommandError, run
+from incus_actors.drivers.networks.netlink import attributes_of, messages_of
 from incus_actors.model.config_values import is_true
 from incus_actors.model.network_values import Address, Network, address_of, parse_address, subnet_of
 from incus_actors.tasks import among
@@ -48,6 +48,7 @@ _LEASE: Final = "{ @th,192,32 : @th,288,48 }"  #: in an answer of DHCP: the addr
 
 _NETLINK_NETFILTER, _GROUP_NFTABLES = 12, 1 << 6
 _NEW_TABLE, _DELETE_TABLE, _NEW_GENERATION = 0xA00, 0xA02, 0xA0F
+_TABLE_NAME: Final = 1  #: NFTA_TABLE_NAME
 _removing: Final = Counter[str]()  #: tables that we are removing ourselves
 
 _SECONDS: Final = {"s": 1, "m": 60, "h": 3600, "d": 86400, "w": 604800}
@@ -420,16 +421,14 @@ def watch(lost: Callable[[], None]) -> Callable[[], None]:
 
 def _is_loss(messages: bytes, changes: dict[bytes, tuple[int, int]]) -> bool:
     """Return whether a transaction ends here that has left us without a table. `changes`: the first and the last that it has done to each."""
-    found, at = False, 0
-    while at < len(messages):
-        length, kind = struct.unpack_from("=IH", messages, at)
-        if kind in (_NEW_TABLE, _DELETE_TABLE):  # its family, then its name as the first attribute
-            name = messages[at + 24 : at + length].partition(b"\0")[0]
+    found = False
+    for kind, _, body in messages_of(messages):
+        if kind in (_NEW_TABLE, _DELETE_TABLE):  # four bytes that begin with its family, then attributes
+            name = attributes_of(body[4:])[_TABLE_NAME].rstrip(b"\0")
             if name.startswith(PREFIX.encode()) and name.decode(errors="replace") not in _removing:
-                key = messages[at + 16 : at + 17] + name
+                key = body[:1] + name
                 changes[key] = changes.get(key, (kind,))[0], kind
         elif kind == _NEW_GENERATION:
             found |= (_DELETE_TABLE, _DELETE_TABLE) in changes.values()
             changes.clear()
-        at += (length + 3) & ~3
     return found

@@ -347,11 +347,6 @@ class Core(Node):
         return self.log.durable
 
     @property
-    def first_index(self) -> Index:
-        """The first entry that is still in the log."""
-        return self.log.first
-
-    @property
     def configuration(self) -> Configuration:
         """The active configuration, committed or not."""
         return self.log.configuration
@@ -367,7 +362,3 @@ class Core(Node):
     def copies(self) -> tuple[MemberId, ...]:
         """Return the voters, sorted, whose state came from another and has not been compared since; empty unless leading."""
         return () if self.leadership is None else self.leadership.divergence.copies()
-
-    def leading_since_ms(self) -> int | None:
-        """Return since when this member leads, None when it does not."""
-        return None if self.leadership is None else self.leadership.since_ms

@@ -217,8 +217,13 @@ def verify_chain(mark: SnapshotMark, entries: Iterable[Entry]) -> Index:
     follow from the one before it; about 1 microsecond an entry."""
     index, term, chain = mark.index, mark.term, mark.chain
     for entry in entries:
-        link = chain_hash(chain, entry.term, entry.kind, entry.timestamp_ms, entry.proposal_id, entry.body)
-        if entry.index != index + 1 or entry.term < term or entry.chain != link:
-            raise LogDamagedError(f"entry {entry.index} does not follow {index}")
+        try:
+            link = chain_hash(chain, entry.term, entry.kind, entry.timestamp_ms, entry.proposal_id, entry.body)
+        except (ValueError, TypeError, AttributeError, OverflowError) as exc:  # a disk may give values of any type
+            raise LogDamagedError(f"log entry {entry.index} is damaged: {exc}") from exc
+        if entry.index != index + 1:
+            raise LogDamagedError(f"log entry {index + 1} is missing")
+        if entry.chain != link or entry.term < term:
+            raise LogDamagedError(f"log entry {entry.index} is damaged: its chained hash does not match")
         index, term, chain = entry.index, entry.term, entry.chain
     return index

@@ -11,8 +11,9 @@ import os
 import sqlite3
 from pathlib import Path
 
+from incus_actors.consensus.core.log import LogDamagedError, verify_chain
 from incus_actors.consensus.core.members.configuration import decode_configuration
-from incus_actors.consensus.core.types import Entry, EntryKind, Index, SnapshotMark, chain_hash
+from incus_actors.consensus.core.types import Entry, EntryKind, Index, SnapshotMark
 from incus_actors.consensus.storage import log_format as fmt
 
 
@@ -54,25 +55,22 @@ def lock(directory: Path) -> int:
 def read_entries(connection: sqlite3.Connection, snapshot: SnapshotMark) -> tuple[Entry, ...]:
     """Read the log behind a snapshot, checking that nothing is missing, changed or out of place. Raises AmnesiaError."""
     entries: list[Entry] = []
-    index, chain, term = snapshot.index, snapshot.chain, snapshot.term
     rows = connection.execute("SELECT idx, term, kind, ts, pid, body, chain FROM entries ORDER BY idx")
     configs: dict[Index, bytes] = dict(connection.execute("SELECT idx, body FROM configs").fetchall())
     for row in rows:
         try:
-            entry = Entry(row[0], row[1], EntryKind(row[2]), *row[3:])
-            expected = chain_hash(chain, entry.term, entry.kind, entry.timestamp_ms, entry.proposal_id, entry.body)
-        except (ValueError, TypeError, AttributeError, OverflowError) as exc:
+            entries.append(Entry(row[0], row[1], EntryKind(row[2]), *row[3:]))
+        except ValueError as exc:
             raise AmnesiaError(f"log entry {row[0]} is damaged: {exc}") from exc
-        if entry.index != index + 1:
-            raise AmnesiaError(f"log entry {index + 1} is missing")
-        if entry.chain != expected or entry.term < term:
-            raise AmnesiaError(f"log entry {entry.index} is damaged: its chained hash does not match")
+    try:
+        verify_chain(snapshot, entries)
+    except LogDamagedError as exc:
+        raise AmnesiaError(str(exc)) from exc
+    for entry in entries:
         if entry.kind is EntryKind.CONFIG:
             if configs.pop(entry.index, None) != entry.body:
                 raise AmnesiaError(f"configuration {entry.index} is recorded differently in log.db")
             decode_configuration(entry.body)
-        entries.append(entry)
-        index, chain, term = entry.index, entry.chain, entry.term
     if any(found > snapshot.index for found in configs):
         raise AmnesiaError("log.db records configurations that are not in the log")
     return tuple(entries)

@@ -40,7 +40,7 @@ CORE_FACTS: dict[str, Callable[[Core], object]] = {
     "applied": lambda core: core.applied,
     "durable": lambda core: core.durable_index,
     "last_term": lambda core: core.log.last_term,
-    "first": lambda core: core.first_index,
+    "first": lambda core: core.log.first,
     "log": lambda core: tuple(entry.term for entry in core.log.entries),
     "proposals": lambda core: len(core.proposals),
     "voters": lambda core: _ids(core, Role.VOTER),

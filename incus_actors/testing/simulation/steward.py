@@ -65,7 +65,7 @@ class Steward:
         return None
 
     def _by_policy(self, leader: Host, core: Core) -> tuple[Member, ...] | None:
-        since = core.leading_since_ms()
+        since = None if core.leadership is None else core.leadership.since_ms
         now = leader.local_ms()
         present = core.configuration.old
         target = plan(core.configuration, core.health(), MAX_VOTERS, MAX_STANDBY, leader=leader.id)

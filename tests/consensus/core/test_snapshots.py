@@ -29,7 +29,7 @@ def behind(limits: Limits = SMALL) -> World:
         world.settle()
     leader = world.leader()
     assert leader is not None
-    assert leader.first_index > 20
+    assert leader.log.first > 20
     world.log.clear()
     world.sent.clear()
     return world
@@ -69,11 +69,11 @@ def test_compaction_waits_for_online_members_until_the_log_is_too_long() -> None
     for number in range(1, 61):
         world.propose(1, number)
         world.settle()
-    assert world.cores[1].first_index == 2, "3 is online and has only the first"
+    assert world.cores[1].log.first == 2, "3 is online and has only the first"
     for number in range(61, 161):
         world.propose(1, number)
         world.settle()
-    assert world.cores[1].first_index > 100, "sixteen times what is kept is enough"
+    assert world.cores[1].log.first > 100, "sixteen times what is kept is enough"
 
 
 def test_compaction_by_weight() -> None:

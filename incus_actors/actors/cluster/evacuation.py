@@ -20,9 +20,9 @@ from incus_actors.actors.cluster.evacuation_messages import (
     UnfollowEvacuation,
     WeighInstances,
 )
-from incus_actors.actors.host import INSTANCES_PATH, Host
+from incus_actors.actors.host import Host
 from incus_actors.actors.instances.host_stop import see_out_stop, stop_for_host
-from incus_actors.actors.instances.messages import ActorFor, Start
+from incus_actors.actors.instances.messages import Start, actor_of
 from incus_actors.actors.instances.snapshot_plans import check_no_plan
 from incus_actors.actors.runtime.actor import Actor, Later
 from incus_actors.actors.runtime.ref import ActorRef
@@ -130,8 +130,7 @@ class EvacuationActor(Actor):
                 raise BadRequestError(f'Invalid value "{wish.way}"')
 
     async def _ref(self, record: InstanceRecord) -> ActorRef:
-        found: ActorRef = await self.context.system.ref(INSTANCES_PATH).ask(ActorFor(record.id), deadline_s=START_S)
-        return found
+        return await actor_of(self.context.system, record.id, deadline_s=START_S)
 
     def _stopped(self, record: InstanceRecord) -> bool:
         return self._host.status(record) is RunStatus.STOPPED

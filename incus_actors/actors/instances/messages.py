@@ -1,6 +1,6 @@
 """What InstanceActors are asked to do; nearly all local, because an instance's requests go to the member that has it.
 
-Owns only data. Used by the instance service, InstancesSupervisor and InstanceActor.
+Owns these messages, and how their receiver is found. Used by the instance service, InstancesSupervisor and InstanceActor.
 """
 
 from __future__ import annotations
@@ -10,7 +10,10 @@ from typing import Final
 
 import msgspec
 
+from incus_actors.actors.host import INSTANCES_PATH
 from incus_actors.actors.runtime.messages import remote_message
+from incus_actors.actors.runtime.ref import ActorRef
+from incus_actors.actors.runtime.system import ActorSystem
 from incus_actors.domain.instances import ProfileLayer
 from incus_actors.model.caller import Caller
 from incus_actors.model.transaction import NOTHING, Transaction
@@ -23,6 +26,12 @@ class ActorFor(msgspec.Struct, frozen=True):
     """Answer: the ActorRef of the instance with this id, started if need be. NotFoundError if it isn't ours."""
 
     instance_id: int
+
+
+async def actor_of(system: ActorSystem, instance_id: int, *, deadline_s: float = 30.0) -> ActorRef:
+    """Return the actor of an instance of this member. Raises NotFoundError, AskError."""
+    found: ActorRef = await system.ref(INSTANCES_PATH).ask(ActorFor(instance_id), deadline_s=deadline_s)
+    return found
 
 
 class Start(msgspec.Struct, frozen=True):

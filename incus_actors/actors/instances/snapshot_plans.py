@@ -13,8 +13,8 @@ from typing import Final
 from msgspec import Struct
 from msgspec.structs import replace
 
-from incus_actors.actors.host import INSTANCES_PATH, STORAGE_PATH, Host, check_free, check_usable
-from incus_actors.actors.instances.messages import ActorFor, AwaitStop, Resume, Settle, Stop
+from incus_actors.actors.host import STORAGE_PATH, Host, check_free, check_usable
+from incus_actors.actors.instances.messages import AwaitStop, Resume, Settle, Stop, actor_of
 from incus_actors.actors.plans.kinds import Kind, Step, Work
 from incus_actors.actors.plans.plans import last_portion
 from incus_actors.actors.runtime.ref import AskError
@@ -265,7 +265,7 @@ async def restored_devices(host: Host, record: InstanceRecord, found: InstanceSn
 
 async def ask_instance(system: ActorSystem, instance_id: int, message: object) -> None:
     """Have the actor of an instance of this member do something for a plan. Raises what it raises."""
-    ref = await system.ref(INSTANCES_PATH).ask(ActorFor(instance_id), deadline_s=30)
+    ref = await actor_of(system, instance_id)
     await ref.ask(message, deadline_s=STOP_S)
 
 

@@ -15,9 +15,9 @@ import time
 from collections.abc import Awaitable, Callable, Coroutine, Mapping
 from typing import Any, Final
 
-from incus_actors.actors.host import INSTANCES_PATH, Host
+from incus_actors.actors.host import Host
 from incus_actors.actors.instances.copies import CONCERNED, Copies, mode
-from incus_actors.actors.instances.messages import ActorFor, Resume
+from incus_actors.actors.instances.messages import Resume, actor_of
 from incus_actors.actors.leases.guarded import HEAR_S, Groups, GuardedInstances
 from incus_actors.actors.leases.rows import LeaseRows
 from incus_actors.actors.runtime.system import ActorSystem
@@ -432,7 +432,7 @@ class LeaseKeeper:
 
     async def _resume_one(self, record: InstanceRecord) -> None:
         try:
-            actor = await self._system.ref(INSTANCES_PATH).ask(ActorFor(record.id), deadline_s=START_S)
+            actor = await actor_of(self._system, record.id, deadline_s=START_S)
             await actor.ask(Resume(), deadline_s=60)
         except ApiError as error:
             _log.warning("instance %s can't be started again: %s", record.name, error)

@@ -15,9 +15,9 @@ from typing import TypeVar
 
 from msgspec import Struct
 
-from incus_actors.actors.host import INSTANCES_PATH, STORAGE_PATH, Host, pool_spec, source_of
+from incus_actors.actors.host import STORAGE_PATH, Host, pool_spec, source_of
 from incus_actors.actors.instances import disks
-from incus_actors.actors.instances.messages import ActorFor, Start
+from incus_actors.actors.instances.messages import Start, actor_of
 from incus_actors.actors.instances.plans import Contents, Fill
 from incus_actors.actors.plans.plans import Beginning, Plans, busy
 from incus_actors.actors.runtime.ref import AskError
@@ -48,7 +48,7 @@ from incus_actors.model.transaction import Outcome, Transaction, joined
 from incus_actors.services.images.images import ImageService
 from incus_actors.services.images.remotes import RemoteImageService
 from incus_actors.services.instances.first_launch import launching
-from incus_actors.services.instances.instances import REFERENCE_S, WORK_S
+from incus_actors.services.instances.instances import WORK_S
 from incus_actors.services.instances.origins import Origin, first_config
 from incus_actors.services.instances.placement import InstancePlacer
 from incus_actors.services.instances.sources import (
@@ -308,8 +308,7 @@ class InstanceCreator:
                 volume = await self._plans.run(creation, contents, subject_id=instance_id, stays=report.stays)
                 self._tell_created(instance_id, volume.pool.name, caller)
                 if checked.post.start:
-                    supervisor = self._system.ref(INSTANCES_PATH)
-                    ref = await supervisor.ask(ActorFor(instance_id), deadline_s=REFERENCE_S)
+                    ref = await actor_of(self._system, instance_id)
                     await ref.ask(Start(caller), deadline_s=WORK_S)
         except AskError as error:
             raise MemberError(f"The creation of the instance was interrupted: {error}") from error

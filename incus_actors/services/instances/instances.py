@@ -19,7 +19,7 @@ from incus_actors import lazy
 from incus_actors.actors.host import INSTANCES_PATH, STATES_PATH, STORAGE_PATH, Host
 from incus_actors.actors.instances import disks
 from incus_actors.actors.instances.instances import CHANGE_S, ChangeAll, state_message
-from incus_actors.actors.instances.messages import ActorFor, Delete, Rename, Update
+from incus_actors.actors.instances.messages import Delete, Rename, Update, actor_of
 from incus_actors.actors.instances.states import CollectStates, read_state, read_states, shown_status
 from incus_actors.actors.runtime.ref import AskError
 from incus_actors.actors.runtime.system import ActorSystem
@@ -77,7 +77,6 @@ CONTACT_S = 2.0  #: an election takes less
 ACTIVATE_S = 60.0
 STATES_S = 1.0  #: a member that takes longer to tell its states is shown as unreachable
 OWN_STATES_S = 7.0  #: the same for this member: it is there, however busy
-REFERENCE_S = 30.0
 WORK_S = 3700.0
 ACTIONS = {
     "start": "Starting instance",
@@ -250,8 +249,7 @@ class InstanceService:
 
     async def _ask(self, instance_id: int, message: object) -> Any:
         try:
-            supervisor = self._system.ref(INSTANCES_PATH)
-            ref = await supervisor.ask(ActorFor(instance_id), deadline_s=REFERENCE_S)
+            ref = await actor_of(self._system, instance_id)
             return await ref.ask(message, deadline_s=WORK_S)
         except AskError as error:
             self._host.record(instance_id)  # its actor ends with it: who was behind a deletion is told that it is gone

@@ -48,7 +48,6 @@ class DebianFiles(Struct, frozen=True):
     unified: Path  #: tar.zst
     metadata: Path  #: tar.xz
     squashfs: Path
-    rootfs: Path  #: tar.zst
 
 
 class DebianImage(Struct, frozen=True):
@@ -56,15 +55,14 @@ class DebianImage(Struct, frozen=True):
 
     release: str = "bookworm"
     packages: tuple[str, ...] = ("systemd-sysv", "dbus", "udev", "iproute2", "iputils-ping", "systemd-resolved")
+    squashfs_level: int = 1  #: of zstd; mksquashfs' own, 15, takes most of a minute
 
     def files(self, cache: Path = CACHE) -> DebianFiles:
         """Return the files, built if they are not there or old. Blocks for minutes then. Raises DriverError."""
         recipe = hashlib.sha256(f"{self}{_NETWORK}{_METADATA}{platform.machine()}".encode()).hexdigest()[:12]
         directory = cache / f"debian-{self.release}-{recipe}"
         directory.mkdir(parents=True, exist_ok=True)
-        found = DebianFiles(
-            *(directory / name for name in ("image.tar.zst", "meta.tar.xz", "root.squashfs", "root.tar.zst"))
-        )
+        found = DebianFiles(*(directory / name for name in ("image.tar.zst", "meta.tar.xz", "root.squashfs")))
         with (directory / "lock").open("w") as lock:
             fcntl.flock(lock, fcntl.LOCK_EX)  # several test processes want it at once: one builds
             if not found.unified.exists() or time.time() - found.unified.stat().st_mtime > _FRESH_S:
@@ -97,11 +95,10 @@ class DebianImage(Struct, frozen=True):
             zstd, numeric = "--zstd", ("--numeric-owner", "--xattrs", "--xattrs-include=security.capability")
             parts = ["metadata.yaml", "templates"]
             _run("tar", "-C", name, *numeric, "-cJf", str(work / "meta"), *parts)
-            _run("tar", "-C", str(rootfs), *numeric, zstd, "-cf", str(work / "root.tar"), ".")
-            _run("mksquashfs", str(rootfs), str(work / "squashfs"), "-quiet", "-no-progress", "-comp", "zstd")
+            compression = ("-comp", "zstd", "-Xcompression-level", str(self.squashfs_level))
+            _run("mksquashfs", str(rootfs), str(work / "squashfs"), "-quiet", "-no-progress", *compression)
             _run("tar", "-C", name, *numeric, zstd, "-cf", str(work / "unified"), *parts, "rootfs")
             (work / "meta").replace(files.metadata)
-            (work / "root.tar").replace(files.rootfs)
             (work / "squashfs").replace(files.squashfs)
             (work / "unified").replace(files.unified)  # last: with it the others are there
 

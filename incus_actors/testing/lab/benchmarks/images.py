@@ -29,7 +29,8 @@ from incus_actors.testing.lab.processes import LabMember
 PORT = 9555
 #: Some 100 MB, as Debian's images with cloud-init are.
 DEBIAN = DebianImage(
-    packages=(*DebianImage().packages, "cloud-init", "openssh-server", "sudo", "git", "curl", "vim", "python3-yaml")
+    packages=(*DebianImage().packages, "cloud-init", "openssh-server", "sudo", "git", "curl", "vim", "python3-yaml"),
+    squashfs_level=15,
 )
 ALIASES = ("debian/12", "debian/13")
 IMAGES = 1000

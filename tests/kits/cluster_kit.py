@@ -14,6 +14,7 @@ from pathlib import Path
 from typing import Any
 
 import msgspec
+from standalone_kit import standalone
 from wires_kit import Wires
 
 from incus_actors.actors.cluster.heartbeat import HeartbeatTable
@@ -42,6 +43,7 @@ from incus_actors.services.cluster.use_cases import ClusterUseCases
 from incus_actors.state.schema import SCHEMA_VERSION, initial_rows, pending_migrations
 
 NOW = "2026-01-01T00:00:00Z"
+FIRST = (*pending_migrations(0, NOW), initial_rows(NOW, architecture=2, api_extensions=10))
 
 
 class FrameWires:
@@ -137,7 +139,7 @@ class Server:
         """As the daemon does."""
         self.resumed = recover(self.directory)
         if not bootstrap.exists(self.directory / "database"):
-            bootstrap.create_standalone(self.directory / "database", address="")
+            await standalone(self.directory / "database", *FIRST, number=self.number)
         self.consensus = ConsensusRuntime(self.directory / "database", self.wires.lane(self.transport), realtime=False)
         await self.consensus.start()
         await self.prepare_state()
@@ -235,9 +237,8 @@ class Server:
         await until(lambda: self.consensus.status().role is RaftRole.LEADER)
         await self.consensus.read_barrier()
         if not self.database.scalar("SELECT COUNT(*) FROM sqlite_master WHERE name = 'schema'"):
-            for migration in pending_migrations(0, NOW):
-                assert (await self.consensus.propose(migration)).applied
-            assert (await self.consensus.propose(initial_rows(NOW, architecture=2, api_extensions=10))).applied
+            for transaction in FIRST:
+                assert (await self.consensus.propose(transaction)).applied
 
     def _hook(self, name: str) -> None:
         self.done.append(name)

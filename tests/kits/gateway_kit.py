@@ -8,7 +8,9 @@ import contextlib
 import socket
 import sqlite3
 from collections.abc import AsyncIterator, Iterable, Sequence
+from contextlib import closing
 from dataclasses import dataclass, field
+from functools import cache
 from pathlib import Path
 from types import SimpleNamespace
 from typing import Any, cast
@@ -35,16 +37,22 @@ from incus_actors.security.tls import client_context
 from incus_actors.state.schema import pending_migrations
 
 
+@cache
+def _empty_tables() -> bytes:
+    with closing(sqlite3.connect(":memory:", isolation_level=None)) as connection:
+        for transaction in pending_migrations(0):
+            for statement in transaction.statements:
+                connection.execute(statement.sql, statement.parameters)
+        return connection.serialize()
+
+
 class ScratchDatabase:
     """The schema of the state in memory; `execute` writes, the rest is the Reader protocol."""
 
     def __init__(self) -> None:
         self._connection = sqlite3.connect(":memory:")
         self._connection.row_factory = sqlite3.Row
-        for transaction in pending_migrations(0):
-            for statement in transaction.statements:
-                self._connection.execute(statement.sql, statement.parameters)
-        self._connection.execute("DELETE FROM nodes")
+        self._connection.deserialize(_empty_tables())
 
     def execute(self, sql: str, params: Sequence[Any] = ()) -> None:
         self._connection.execute(sql, params)

@@ -2,9 +2,14 @@
 
 from __future__ import annotations
 
+import copy
 import gzip
 import io
 import tarfile
+from collections.abc import Awaitable, Callable
+from pathlib import Path
+
+from incus_actors.drivers.images.base import ImageMetadata
 
 METADATA = b"architecture: x86_64\ncreation_date: 1795221957\nproperties:\n  description: Tiny\n  os: Tiny\n"
 
@@ -37,3 +42,19 @@ def _add(archive: tarfile.TarFile, name: str, content: bytes) -> None:
     info = tarfile.TarInfo(name)
     info.size, info.mode = len(content), 0o644
     archive.addfile(info, io.BytesIO(content))
+
+
+def validated_once(validate: Callable[..., Awaitable[ImageMetadata]]) -> Callable[..., Awaitable[ImageMetadata]]:
+    """Return `validate`, which looks through the very bytes of `unified()` only once: hundreds of tests need just any image, and each look
+    starts two Pythons."""
+    usual, found = unified(), {}
+
+    async def once(metadata: Path, rootfs: Path | None, **how: object) -> ImageMetadata:
+        if rootfs is not None or metadata.stat().st_size != len(usual) or metadata.read_bytes() != usual:
+            return await validate(metadata, rootfs, **how)
+        key = tuple(how.items())
+        if key not in found:
+            found[key] = await validate(metadata, rootfs, **how)
+        return copy.deepcopy(found[key])
+
+    return once

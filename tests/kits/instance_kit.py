@@ -11,12 +11,13 @@ from contextlib import asynccontextmanager
 from pathlib import Path
 from types import ModuleType, SimpleNamespace
 from typing import Any
+from unittest import mock
 
 import aiohttp
 import msgspec
 from aiohttp import web
 from cluster_kit import Server, servers, until
-from images_kit import split, unified
+from images_kit import split, unified, validated_once
 from memory_kit import MemoryDriver, QueueWire
 from state_kit import miscounted
 
@@ -34,6 +35,7 @@ from incus_actors.actors.storage.plans import VolumePlans
 from incus_actors.actors.storage.storage import StorageActor
 from incus_actors.domain.placement import Candidate
 from incus_actors.drivers.base import DriverError
+from incus_actors.drivers.images import archive
 from incus_actors.drivers.images.files import ImageFileStore
 from incus_actors.drivers.images.sources import RemoteImages
 from incus_actors.drivers.images.web import Web
@@ -406,6 +408,7 @@ async def served(machine: Machine, *more: ModuleType) -> AsyncIterator[Api]:
 
 
 ignore = Unwatched()
+_validate = validated_once(archive.validate)
 
 
 async def chunks(data: bytes, size: int = 1000) -> AsyncIterator[bytes]:
@@ -423,7 +426,8 @@ async def machines(directory: Path, count: int = 1, *, clustered: bool = False) 
             machine = Machine(server, everybody)
             await machine.add_pool()
             await machine.start()
-        yield everybody
+        with mock.patch.object(archive, "validate", _validate):
+            yield everybody
         for machine in everybody:
             with contextlib.suppress(UnavailableError):  # the test has stopped this one
                 assert miscounted(machine.database) == []

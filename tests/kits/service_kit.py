@@ -14,6 +14,7 @@ from typing import Any, cast
 import pytest
 from consensus_kit import NoLane
 from network_kit import MemoryNetworks, network_actor
+from standalone_kit import standalone
 
 from incus_actors.actors.host import Host
 from incus_actors.actors.plans.actor import PlansActor
@@ -22,7 +23,6 @@ from incus_actors.actors.plans.plans import Plans
 from incus_actors.actors.runtime.actor import ChildSpec
 from incus_actors.actors.runtime.system import ActorSystem
 from incus_actors.consensus.runtime import ConsensusRuntime
-from incus_actors.consensus.storage.bootstrap import create_standalone
 from incus_actors.drivers.base import DriverInfo
 from incus_actors.drivers.storage.specs import PoolSpec, Usage
 from incus_actors.errors import MemberError
@@ -257,15 +257,11 @@ def _services(
 @asynccontextmanager
 async def running_services(directory: Path) -> AsyncIterator[ServiceKit]:
     """A fresh standalone server with the rows that it starts with."""
-    create_standalone(directory / "database", address="one")
+    rows = schema.initial_rows(NOW, architecture=2, api_extensions=30)
+    await standalone(directory / "database", *schema.pending_migrations(0, NOW), rows, address="one")
     consensus = ConsensusRuntime(directory / "database", NoLane, realtime=False)
     await consensus.start()
-    for transaction in (
-        *schema.pending_migrations(0, NOW),
-        schema.initial_rows(NOW, architecture=2, api_extensions=30),
-    ):
-        outcome = await consensus.propose(transaction)
-        assert outcome.applied, outcome
+    await consensus.read_barrier()
     identity = Identity(database=lambda: consensus.database, member_id=lambda: consensus.member_id, hostname="host")
     identity.refresh()
     pools = MemoryPools()

@@ -16,6 +16,7 @@ from incus_actors.state.schema import initial_rows, pending_migrations
 
 NOW = "2026-01-01T00:00:00Z"
 _START_MS = 1_700_000_000_000
+_states: dict[tuple[Transaction, ...], bytes] = {}  #: what these have made: the schema takes longer than most tests
 
 
 @dataclass(frozen=True)
@@ -45,10 +46,14 @@ class ScratchState:
 
     def __init__(self, directory: Path) -> None:
         path = directory / "state.db"
+        first = (*pending_migrations(0, NOW), initial_rows(NOW, architecture=2, api_extensions=1))
+        if first not in _states:
+            self._applier = Applier(path)
+            assert all(self.run(one).applied for one in first)
+            self._applier.close()
+            _states[first] = path.read_bytes()
+        path.write_bytes(_states[first])
         self._applier = Applier(path)
-        for migration in pending_migrations(0, NOW):
-            assert self.run(migration).applied
-        assert self.run(initial_rows(NOW, architecture=2, api_extensions=1)).applied
         self.database = Database(path)
 
     def run(self, transaction: Transaction) -> Outcome:

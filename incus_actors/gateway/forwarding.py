@@ -2,7 +2,7 @@
 
 Owns the HTTPS connections to other members: our server certificate as client certificate, the peer pinned to the
 cluster certificate, the original caller in X-Incus-forwarded-* headers. Called by the REST middleware. It must never
-hold a whole body, follow a redirect, or send a request twice.
+hold a whole body, follow a redirect, or send a request twice that changes something.
 """
 
 from __future__ import annotations
@@ -22,7 +22,7 @@ from aiohttp import hdrs, web
 from multidict import CIMultiDict
 from yarl import URL
 
-from incus_actors.errors import ConflictError, MemberError, MemberUnreachableError
+from incus_actors.errors import ConflictError, MemberError, MemberUnreachableError, OutcomeUnknownError
 from incus_actors.gateway.access import (
     DETOUR,
     FORWARDED_ADDRESS,
@@ -47,6 +47,7 @@ TUNNEL_SILENT_S = 9.0
 KEEPALIVE_S = 30.0  #: below the keep-alive time of our listeners: a request never meets a closing connection
 NOT_READY = "Server isn't ready yet"  #: docs/rest-api.md 18: forwarding to a dead member
 MOVED = "It has just moved to another cluster member: try again"
+_LOST = "Lost the connection to the member that worked on the request"
 Body = bytes | AsyncIterator[bytes]
 _CHUNK_BYTES = 64 << 10
 _SMALL_BODY_BYTES = 256 << 10
@@ -193,7 +194,8 @@ class Forwarder:
         `upgrades` to the same member will follow.
 
         Raises MemberError (500 "Server isn't ready yet") when the member can't be reached; at once and with the
-        reason when it is offline. ConflictError for a request that was passed on to this one.
+        reason when it is offline. ConflictError for a request that was passed on to this one. OutcomeUnknownError
+        when a change got no answer.
         """
         if caller_of(request).forwarded:
             raise ConflictError(MOVED)
@@ -228,8 +230,8 @@ class Forwarder:
             raise MemberUnreachableError(f"{NOT_READY}: {reason}")
         if CHANNEL in request:
             return await self._forward_channel(request, member_id, request[CHANNEL])
-        if request.headers.get(hdrs.UPGRADE):
-            return await self._forward_upgrade(request, member_id)
+        if _may_upgrade(request) and (answer := await self._forward_upgrade(request, member_id)) is not None:
+            return answer
         if upgrades:
             self._spares.expect(self._address(member_id), upgrades)
         return await self._forward_plain(request, member_id, body)
@@ -237,7 +239,7 @@ class Forwarder:
     # -- plain requests -----------------------------------------------------------------------------------------------
 
     async def _forward_plain(self, request: web.Request, member_id: int, body: Body | None) -> web.StreamResponse:
-        url = self.url(member_id, request.raw_path)
+        url = self.url(member_id, request.rel_url.raw_path_qs)
         try:
             with cancelled_when_gone(request):
                 return await self._exchange(request, url, body)
@@ -250,7 +252,7 @@ class Forwarder:
             raise MemberUnreachableError(NOT_READY) from error
         except aiohttp.ClientError as error:
             _log.info("%s %s: %s", request.method, url, error)
-            raise MemberError(f"Lost the connection to the member that worked on the request: {error}") from error
+            raise MemberError(f"{_LOST}: {error}") from error
 
     async def _exchange(self, request: web.Request, url: URL, read: Body | None) -> web.StreamResponse:
         body = read if read is not None else request.content if request.can_read_body else None
@@ -261,6 +263,7 @@ class Forwarder:
             data=body,
             skip_auto_headers=_GIVEN_HEADERS,
             allow_redirects=False,
+            middlewares=() if request.method in (hdrs.METH_GET, hdrs.METH_HEAD) else (_once,),
             ssl=self.tls(),
         ) as upstream:
             headers = _answer_headers(upstream)
@@ -271,7 +274,7 @@ class Forwarder:
 
     async def _forward_channel(self, request: web.Request, member_id: int, channel: Channel) -> web.StreamResponse:
         """Join a channel to the websocket that the other member has for it. Raises MemberError."""
-        url, headers = self.url(member_id, request.raw_path), _request_headers(request)
+        url, headers = self.url(member_id, request.rel_url.raw_path_qs), _request_headers(request)
         async with (
             self._raw_connection(self._address(member_id)) as (_, writer),
             aiohttp.ClientSession(connector=ReadyConnector(writer)) as session,
@@ -291,8 +294,10 @@ class Forwarder:
 
     # -- upgrades -----------------------------------------------------------------------------------------------------
 
-    async def _forward_upgrade(self, request: web.Request, member_id: int) -> web.StreamResponse:
-        """Repeat the upgrade at the other member and tunnel bytes: frames, pings and ends arrive as they were sent."""
+    async def _forward_upgrade(self, request: web.Request, member_id: int) -> web.StreamResponse | None:
+        """Repeat the upgrade at the other member and tunnel bytes: frames, pings and ends arrive as they were sent.
+
+        None if it ignores the wish: its answer is to be fetched as any other."""
         async with self._raw_connection(self._address(member_id)) as (reader, writer):
             writer.write(_upgrade_head(request, self._address(member_id)))
             try:
@@ -300,7 +305,7 @@ class Forwarder:
                     await writer.drain()
                     head = await reader.readuntil(b"\r\n\r\n")
                     if not head.startswith(b"HTTP/1.1 101 "):
-                        return await _refusal(head, reader)
+                        return await _refusal(head, reader) if int(head.split()[1]) >= 400 else None
             except (TimeoutError, OSError, asyncio.IncompleteReadError, asyncio.LimitOverrunError) as error:
                 raise MemberUnreachableError(NOT_READY, remedy=repr(error)) from error
             try:
@@ -337,6 +342,23 @@ class Forwarder:
         der = writer.get_extra_info("ssl_object").getpeercert(binary_form=True)
         if not is_accepted(der, self._accepted()):
             raise MemberUnreachableError(NOT_READY, remedy=f"{address} shows a foreign certificate")
+
+
+async def _once(request: aiohttp.ClientRequest, send: aiohttp.ClientHandlerType) -> aiohttp.ClientResponse:
+    """Raises OutcomeUnknownError where aiohttp would send a PUT or a DELETE again."""
+    try:
+        return await send(request)
+    except aiohttp.ClientConnectorError:
+        raise  # nothing was sent
+    except (aiohttp.ClientOSError, aiohttp.ServerDisconnectedError) as error:
+        _log.info("%s %s: %s", request.method, request.url, error)
+        raise OutcomeUnknownError(f"{_LOST}, which may or may not have been carried out: {error}") from error
+
+
+def _may_upgrade(request: web.Request) -> bool:
+    """Anybody may add the header to any request, as clients do that would like HTTP/2."""
+    is_spoken = request.headers.get(hdrs.UPGRADE, "").lower() in ("websocket", "sftp")
+    return is_spoken and request.method == hdrs.METH_GET and not request.body_exists
 
 
 def _request_headers(request: web.Request) -> CIMultiDict[str]:
@@ -406,7 +428,7 @@ def _upgrade_head(request: web.Request, address: str) -> bytes:
     headers[hdrs.HOST] = address
     headers[hdrs.CONNECTION] = "Upgrade"
     headers[hdrs.UPGRADE] = request.headers[hdrs.UPGRADE]
-    lines = [f"{request.method} {request.raw_path} HTTP/1.1", *(f"{name}: {value}" for name, value in headers.items())]
+    lines = [f"GET {request.rel_url.raw_path_qs} HTTP/1.1", *(f"{name}: {value}" for name, value in headers.items())]
     return "\r\n".join((*lines, "", "")).encode("utf-8", "surrogateescape")
 
 

@@ -8,12 +8,15 @@ has just found silent.
 from __future__ import annotations
 
 import asyncio
+import select
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
 from typing import Any, Final
 
 import aiohttp
 from aiohttp.client_proto import ResponseHandler
+from aiohttp.client_reqrep import ConnectionKey
+from aiohttp.connector import Connection
 
 AT_ONCE: Final = 4  #: with one member
 
@@ -58,3 +61,18 @@ class Connector(aiohttp.TCPConnector):
     ) -> ResponseHandler:
         async with self._own_turns.turn(f"{req.url.host}:{req.url.port}"):
             return await super()._create_connection(req, traces, timeout)
+
+    async def _get(self, key: ConnectionKey, traces: list[Any]) -> Connection | None:
+        """Pass over kept connections whose end only the kernel knows of yet: a change can't be sent a second time."""
+        while (kept := await super()._get(key, traces)) is not None and _has_ended(kept):
+            kept.close()
+        return kept
+
+
+def _has_ended(idle: Connection) -> bool:
+    raw = None if idle.transport is None else idle.transport.get_extra_info("socket")
+    if raw is None or raw.fileno() < 0:
+        return True
+    news = select.poll()
+    news.register(raw, select.POLLIN)  # who wasn't asked says nothing but goodbye
+    return bool(news.poll(0))

@@ -54,6 +54,14 @@ class _Socket(web.WebSocketResponse):
         return closed
 
 
+def check_handshake(request: web.BaseRequest, ws: web.WebSocketResponse) -> None:
+    """Raise BadRequestError unless `ws` can answer this request."""
+    with contextlib.suppress(ValueError):  # aiohttp stumbles over headers that are not ASCII
+        if ws.can_prepare(request).ok:
+            return
+    raise BadRequestError("websocket: the client is not using the websocket protocol")
+
+
 async def accept_websocket(request: web.Request, most_bytes: int = MESSAGE_BYTES_MAX) -> web.WebSocketResponse:
     """Upgrade `request` as Incus does: no compression, no subprotocol. A message has `most_bytes`, one of a tenant no more than his are."""
     if CHANNEL in request:
@@ -63,6 +71,7 @@ async def accept_websocket(request: web.Request, most_bytes: int = MESSAGE_BYTES
     if CALLER in request and request[CALLER].limited:
         most_bytes = min(most_bytes, TENANT_MESSAGE_BYTES_MAX)
     ws = _Socket(compress=False, max_msg_size=most_bytes, timeout=LINGER_S)
+    check_handshake(request, ws)
     await ws.prepare(request)
     read_in_turns(ws)
     return ws

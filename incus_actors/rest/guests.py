@@ -32,7 +32,7 @@ from incus_actors.services.instances.guests import GuestService, Known, known
 from incus_actors.tasks import let_others, spawn
 
 with lazy.imports():
-    from incus_actors.gateway.websockets import keepalive
+    from incus_actors.gateway.websockets import check_handshake, keepalive
 
 if TYPE_CHECKING:
     import socket
@@ -246,8 +246,7 @@ async def _events(request: web.BaseRequest, guest: _Guest) -> web.StreamResponse
     if not kinds <= _KINDS:
         raise BadRequestError(f"{sorted(kinds - _KINDS)[0]} isn't a supported event type")
     ws = web.WebSocketResponse(autoping=False, compress=False, max_msg_size=BODY_BYTES_MAX)
-    if not ws.can_prepare(request).ok:
-        raise BadRequestError("websocket: the client is not using the websocket protocol")
+    check_handshake(request, ws)
     await ws.prepare(request)
     listener = _Listener(kinds, request.transport)
     guest.listeners.add(listener)

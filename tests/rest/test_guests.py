@@ -98,6 +98,13 @@ async def test_what_it_is_not_told(inside, path, method, answer):
     assert await get(inside, path, method) == answer
 
 
+async def test_a_handshake_that_is_not_ascii_is_refused(machine):
+    reader, writer = await asyncio.open_unix_connection(machine.server.directory / "instances/c1/guest/sock")
+    writer.write(b"GET /1.0/events HTTP/1.1\r\nHost: x\r\nUpgrade: \xff\r\n\r\n")
+    assert (await reader.readline()).split()[1] == b"400"
+    writer.close()
+
+
 async def test_nothing_is_unpacked_for_it(inside):
     """A MiB that unpacks to a GiB of zeros kept everybody else on the member waiting for seconds."""
     packed, kind = gzip.compress(b'{"state":"Ready"}'), {"Content-Encoding": "gzip"}

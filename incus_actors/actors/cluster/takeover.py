@@ -52,7 +52,7 @@ from incus_actors.errors import ApiError
 from incus_actors.model.config_values import number_or
 from incus_actors.model.transaction import Transaction
 from incus_actors.state.queries import cluster, config, instances, leases, plans
-from incus_actors.state.queries.attached import Attached, AttachedVolumes, going
+from incus_actors.state.queries.attached import Attached, AttachedVolumes, carried, going
 from incus_actors.state.reader import Reader
 from incus_actors.state.transactions import leases as transactions
 from incus_actors.state.transactions import members as member_transactions
@@ -303,7 +303,7 @@ class TakeoverActor(Actor):
         volumes = going(self._host.database(), instance_id, target) if known is None else known.going(target)
         given = transactions.give_of_lost(instance_id, owner, target, action.epoch, action.losses, self._term, volumes)
         if await self._commit(
-            recovery.begin_elsewhere(instance_id, target, self._name(owner), self._host.now(), given)
+            recovery.begin_elsewhere(instance_id, target, self._name(owner), self._host.now(), given, volumes)
         ):
             _log.warning("instance %d goes from %s to %s", instance_id, self._name(owner), self._name(target))
 
@@ -324,7 +324,9 @@ class TakeoverActor(Actor):
             self._planner.postponed(raw_ms(), action, 0)  # the next look chooses by that
             return
         with self._host.database().snapshot() as snapshot:
-            volumes = going(snapshot, instance_id, target)
+            volumes = carried(snapshot, instance_id)
+            if volumes is None:
+                volumes = going(snapshot, instance_id, target)
         given = transactions.give_again(instance_id, action.owner, target, action.epoch, self._term, volumes)
         turn = plan_transactions.for_next_owner(instance_id, target)
         topics = (*given.topics, plan_transactions.TOPIC)

@@ -343,6 +343,9 @@ class ArrivalsActor(Actor):
             if plan.created_at != message.created_at:
                 break
             await self._changed.wait()
+            record = queries.by_id(self._host.database(), plan.subject_id)
+            if record is not None and record.node_id != self._host.member_id():
+                self._host.arrived[plan.created_at] = f'The instance could not stay there: it is on "{record.location}"'
         return self._host.arrived.pop(message.created_at, "")
 
 

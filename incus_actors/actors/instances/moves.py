@@ -43,7 +43,7 @@ from incus_actors.state.queries import instance_snapshots as snapshot_queries
 from incus_actors.state.queries import instances as queries
 from incus_actors.state.queries import leases
 from incus_actors.state.queries import volumes as volume_queries
-from incus_actors.state.queries.attached import AttachedVolumes, going
+from incus_actors.state.queries.attached import AttachedVolumes, carried, going
 from incus_actors.state.queries.instances import InstanceRecord
 from incus_actors.state.transactions import leases as lease_transactions
 from incus_actors.state.transactions import moves as transactions
@@ -260,7 +260,10 @@ class MovePlans:
                 raise MemberError("The copy on the target lacks too much, and attached volumes go by copies only")
             return None
         _log.info("instance %s is on member %d, which had a copy: %s", record.name, to, stopped)
-        volumes = going(database, record.id, to)  # what was attached meanwhile goes, too, or nothing does
+        if not volumes == going(database, record.id, to) == carried(database, record.id):
+            raise MemberError(
+                "A volume was attached or detached while the instance was being moved", remedy="try again"
+            )
         return lease_transactions.give_willingly(
             record.id, record.node_id, to, ownership.epoch, token, host.now(), volumes
         )

@@ -11,6 +11,7 @@ import asyncio
 import logging
 import os
 import time
+from collections.abc import Iterable
 from typing import Final
 
 from incus_actors.actors.host import Host, source_of
@@ -31,7 +32,7 @@ from incus_actors.state.queries import instance_snapshots as snapshots
 from incus_actors.state.queries import leases as queries
 from incus_actors.state.queries import plans
 from incus_actors.state.queries import volumes as volume_queries
-from incus_actors.state.queries.attached import AttachedVolumes, going
+from incus_actors.state.queries.attached import AttachedVolumes, carried, carrying, going
 from incus_actors.state.queries.instances import InstanceRecord
 from incus_actors.state.reader import Reader
 from incus_actors.state.transactions import instance_snapshots as snapshot_transactions
@@ -50,8 +51,11 @@ AT_ONCE: Final = (os.cpu_count() or 1) + 1  #: more only make the first one late
 WAIT_S: Final = 2.0  #: whoever has waited for so long says that he is here: the leader would try another member
 
 
-def begin_elsewhere(instance_id: int, target: int, came_from: str, now: str, given: Transaction) -> Transaction:
-    """Return `given`, the change of an instance's place, with the plan by which `target` begins it; `came_from`: who had it, by name."""
+def begin_elsewhere(
+    instance_id: int, target: int, came_from: str, now: str, given: Transaction, volumes: Iterable[int]
+) -> Transaction:
+    """Return `given`, the change of an instance's place, with the plan by which `target` begins it; `came_from`: who had it, by name;
+    `volumes`: those that are given with it."""
     plan = NewPlan(
         kind=RECOVER,
         subject="instance",
@@ -60,7 +64,7 @@ def begin_elsewhere(instance_id: int, target: int, came_from: str, now: str, giv
         claim="",
         step="",
         created_at=now,
-        details={FROM: came_from},
+        details={FROM: came_from, **carrying(volumes)},
     )
     return plan_transactions.begin(plan, given)
 
@@ -120,9 +124,16 @@ class Beginnings:
         base = await self.copies.take(record)
         taken = time.monotonic()
         begin = transactions.begin(record.id, record.node_id, ownership.epoch, base, self._host.now())
+        if base and ownership.came_from and (detached := self._detached(record)):
+            begin = joined(begin, transactions.give_volumes(detached, record.node_id, ownership.came_from))
         await self._host.commit(await self._without_lost_snapshots(record, begin))
         took_ms, rest_ms = (taken - began) * 1e3, (time.monotonic() - taken) * 1e3
         _log.info("instance %s begins here: %.0f ms for its volume, %.0f ms to say so", record.name, took_ms, rest_ms)
+
+    def _detached(self, record: InstanceRecord) -> list[int]:
+        """Return the volumes that were given with an instance, and not made here as it has lost them since: their files are where they were."""
+        database = self._host.database()
+        return sorted(set(carried(database, record.id) or ()) - set(AttachedVolumes(database).of(record).ids))
 
     async def _end_earlier_life(self, record: InstanceRecord) -> None:
         """What has run here since before others had the instance must not go on, nor have its volume taken away under it. Whoever keeps the
@@ -190,6 +201,7 @@ class RecoveryPlans:
         if host.status(record) is not RunStatus.STOPPED:
             await ask_instance(self._system, record.id, Stop(force=True, keep_power=True, by_plan=True))
         work.turn = target
+        work.details |= carrying(volumes)
         return transactions.give_up(record.id, record.node_id, target, ownership.epoch, token, volumes)
 
     async def _stay(self, work: Work) -> None:

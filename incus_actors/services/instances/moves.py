@@ -46,7 +46,7 @@ from incus_actors.services.projects import guard as project_guard
 from incus_actors.state.queries import instances as queries
 from incus_actors.state.queries import plans as plan_queries
 from incus_actors.state.queries import volumes as volume_queries
-from incus_actors.state.queries.attached import AttachedVolumes
+from incus_actors.state.queries.attached import AttachedVolumes, carrying
 from incus_actors.state.queries.instances import InstanceRecord
 from incus_actors.state.queries.plans import PlanRow
 from incus_actors.state.reader import Reader
@@ -236,7 +236,9 @@ class InstanceMoveService:
         record = host.record(move.instance_id)
         volumes = self._volumes(record)
         check_idle(host, record)
+        attached = () if move.member_id == record.node_id else AttachedVolumes(host.database()).of(record).ids
         details = {
+            **carrying(attached),
             MEMBER: str(move.member_id),
             POOL: move.pool or host.volume_of(record).pool.name,
             PROJECT: move.project,
@@ -253,7 +255,8 @@ class InstanceMoveService:
             here = transactions.still_here(record.id, record.node_id)
             if move.origin:
                 here = transactions.set_keys(record.id, record.node_id, {ORIGIN: move.origin})
-            await self._plans.begin(plan, here, plan_transactions.snapshots_alone(record.id))
+            alone = map(plan_transactions.volume_snapshots_alone, attached)
+            await self._plans.begin(plan, here, plan_transactions.snapshots_alone(record.id), *alone)
             row = plan_queries.by_claim(host.database(), plan.new.claim)
             try:
                 problem = await self._plans.run(plan, options, stays=report.stays)

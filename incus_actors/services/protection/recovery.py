@@ -94,7 +94,7 @@ class RecoveryService:
         busy = ConflictError("Somebody else has changed the instance's place meanwhile, try again")
         refusals = dict.fromkeys((transactions.MINE, transactions.LOSSES, "placement", "pool"), busy)
         await self._host.commit(
-            begin_elsewhere(record.id, goes_to, record.location, self._host.now(), given), refusals=refusals
+            begin_elsewhere(record.id, goes_to, record.location, self._host.now(), given, volumes), refusals=refusals
         )
         await self._begun(record.id)
         return found

@@ -6,7 +6,8 @@ somebody else uses as well.
 
 from __future__ import annotations
 
-from collections.abc import Collection
+import json
+from collections.abc import Collection, Iterable
 from functools import cached_property
 from typing import Final
 
@@ -17,7 +18,7 @@ from incus_actors.errors import ConflictError
 from incus_actors.model.config_values import is_true
 from incus_actors.model.features import ATTACHED_VOLUMES_FOLLOW
 from incus_actors.model.instances import Devices
-from incus_actors.state.queries import projects, storage
+from incus_actors.state.queries import plans, projects, storage
 from incus_actors.state.queries import volumes as queries
 from incus_actors.state.queries.instances import InstanceRecord, by_id, volume_pools
 from incus_actors.state.queries.volumes import Uses, VolumeRow
@@ -63,6 +64,7 @@ class Attached(Struct, frozen=True):
 
 
 NOTHING: Final = Attached()
+_CARRIED: Final = "carried"
 
 
 def going(db: Reader, instance_id: int, target: int) -> tuple[int, ...]:
@@ -74,6 +76,20 @@ def going(db: Reader, instance_id: int, target: int) -> tuple[int, ...]:
     if record is None:
         return ()
     return AttachedVolumes(db).of(record).going(target)
+
+
+def carrying(volumes: Iterable[int]) -> dict[str, str]:
+    """Return the details of a plan that takes these volumes along. Until it ends they keep their names and snapshots, and are not deleted
+    (`plans.WITH_VOLUME`): their rows are ahead of their files for a while, and a profile can detach them at any time."""
+    return {_CARRIED: json.dumps([(one, "") for one in volumes])}
+
+
+def carried(db: Reader, instance_id: int) -> tuple[int, ...] | None:
+    """Return the ids of the volumes that the plan of an instance takes along; None if it doesn't say, as those of older releases."""
+    plan = plans.about(db, "instance", instance_id)
+    if plan is None or _CARRIED not in plan.details:
+        return None
+    return tuple(one for one, _ in json.loads(plan.details[_CARRIED]))
 
 
 def _named(devices: Devices) -> set[tuple[str, str]]:

@@ -31,7 +31,7 @@ _SINCE_SCHEMA: Final = {"storage_pool": 9, "network": 9, "backup": 10}  #: the o
 #: The step of a plan that is over: its row only says, to the operation that waits for it, what came of it.
 ENDED: Final = "(ended)"
 #: The condition that a plan about an instance, or its snapshot, works on the volume whose id is the parameter, too: it has "[id, " in a detail
-#: (actors/storage/attached_snapshots.py), as no name can. Not every SQLite reads JSON.
+#: (actors/storage/attached_snapshots.py, attached.py), as no name can. Not every SQLite reads JSON.
 WITH_VOLUME: Final = "(kind LIKE 'instance%' AND instr(details, '[' || ? || ', ') > 0)"
 
 

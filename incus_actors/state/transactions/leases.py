@@ -6,7 +6,7 @@ it relies on, because it may arrive late, twice, or behind the end of whoever pr
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Iterable, Sequence
 from typing import Final
 
 from incus_actors.domain.leases.leases import SHARED
@@ -131,6 +131,12 @@ def begin(instance_id: int, owner: int, epoch: int, base: str, now: str) -> Tran
         (_stands(instance_id, owner, epoch, "given"),),
         (TOPIC,),
     )
+
+
+def give_volumes(volumes: Iterable[int], owner: int, target: int) -> Transaction:
+    """Return that those of these custom volumes which are `owner`'s are `target`'s."""
+    sql = "UPDATE storage_volumes SET node_id = ? WHERE node_id = ? AND id = ?"
+    return Transaction(tuple(Statement(sql, (target, owner, one)) for one in volumes), topics=_MOVED)
 
 
 # --- by the leader, in its term -----------------------------------------------------------------------------
@@ -288,7 +294,7 @@ def _give(
         Statement(
             f"UPDATE storage_volumes AS v SET node_id = ? WHERE node_id = ? AND {_ROOT}", (*key, *(instance_id,) * 2)
         ),
-        *(Statement("UPDATE storage_volumes SET node_id = ? WHERE node_id = ? AND id = ?", (*key, v)) for v in volumes),
+        *give_volumes(volumes, owner, target).statements,
         Statement("UPDATE instances SET node_id = ? WHERE id = ?", (target, instance_id)),
         Statement(
             "INSERT INTO ha_instances (instance_id, epoch, phase, came_from) VALUES (?, ?, 'given', ?)"

@@ -15,6 +15,7 @@ import subprocess
 import tempfile
 import uuid
 from collections.abc import Awaitable, Callable, Sequence
+from contextlib import ExitStack
 from pathlib import Path
 from typing import IO
 
@@ -175,7 +176,8 @@ async def _extract(
     if arrival is None:
         by_name = command("-")[0] != "tar"
         data_end = await on_pool(_tables_of, source) if by_name else total + 1
-        with await on_pool(source.open, "rb") as file:
+        with ExitStack() as stack:  # also who is cancelled while it is opened closes it
+            file = await on_pool(lambda: stack.enter_context(source.open("rb")))
             words = program(command(str(source) if by_name else "-"), Within((target,), (source,)))
             await _run(words, look, stdin=subprocess.DEVNULL if by_name else file)
         report(total)

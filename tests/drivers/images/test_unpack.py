@@ -177,3 +177,19 @@ async def test_what_a_decompressor_has_written_into_its_pipe_takes_no_room() -> 
     written = unpacking._written(child.pid)
     await child.communicate(b"\n")
     assert written <= 1
+
+
+async def test_who_gives_up_while_the_archive_is_opened_leaves_it_closed(split, tmp_path, monkeypatch) -> None:
+    """It stayed open, and kept its room on a full disk, for as long as anybody kept the cancellation."""
+    loop, real, opened = asyncio.get_running_loop(), Path.open, []
+
+    def give_up(path: Path, *how):
+        loop.call_soon_threadsafe(task.cancel)
+        opened.append(real(path, *how))
+        return opened[-1]
+
+    with monkeypatch.context() as patch:
+        patch.setattr(Path, "open", give_up)
+        task = spawn(unpack(split, tmp_path, None), name="unpack")
+        await asyncio.wait([task])
+    assert (task.cancelled(), [file.closed for file in opened]) == (True, [True])

@@ -31,6 +31,7 @@ from incus_actors.services.storage.volume_rules import check_name
 from incus_actors.services.storage.volume_tools import NOT_FOUND, VolumeAddress, VolumeTools
 from incus_actors.services.storage.volumes import VolumeService
 from incus_actors.state.queries import volumes as queries
+from incus_actors.state.queries.attached import is_carried
 from incus_actors.state.queries.volumes import BackupRow, VolumeRow
 from incus_actors.state.transactions.volumes import NewSnapshot
 
@@ -104,8 +105,18 @@ class VolumeBackupService:
             lambda: self._check_same(address, row),
         )
         taken = f'Backup "{post.name}" already exists'
-        await self.store.create(contents, post, caller, taken=taken, gone=NOT_FOUND, report=report)
+        await self.store.create(
+            contents, post, caller, taken=taken, gone=NOT_FOUND, report=report, check_here=lambda: self._check_here(row)
+        )
         tools.lifecycle("storage-volume-backup-created", row, caller, suffix=f"/backups/{post.name}")
+
+    def _check_here(self, row: VolumeRow) -> None:
+        """Raise ConflictError if a volume has gone with an instance while its backup was made, or is going: it takes along what was whole before."""
+        with self._tools.host.database().snapshot() as snapshot:
+            has_gone = any(now.node_id != row.node_id for now in queries.by_ids(snapshot, [row.id]))
+            moves = has_gone or is_carried(snapshot, row.id)
+        if moves:
+            raise ConflictError(f"{CREATE}The volume moves to another member: try again when it is there")
 
     def _check_same(self, address: VolumeAddress, row: VolumeRow) -> None:
         """Raise ApiError unless an address still means this volume, with nothing under way."""

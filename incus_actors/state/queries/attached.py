@@ -92,6 +92,11 @@ def carried(db: Reader, instance_id: int) -> tuple[int, ...] | None:
     return tuple(one for one, _ in json.loads(plan.details[_CARRIED]))
 
 
+def is_carried(db: Reader, volume_id: int) -> bool:
+    """Return whether any plan takes a volume along."""
+    return any(_CARRIED in plan.details for plan in plans.with_volume(db, volume_id))
+
+
 def _named(devices: Devices) -> set[tuple[str, str]]:
     """Return pool and name of the custom volumes among devices."""
     return {

@@ -105,14 +105,14 @@ def refreshes(db: Reader, subject: str, subject_id: int) -> bool:
     return plan is not None and plan.kind == f"{subject}.refresh"
 
 
-def with_volume(db: Reader, volume_id: int) -> bool:
-    """Return whether a volume gets a snapshot, loses one or goes back to one together with its instance."""
-    return bool(_load(db, WITH_VOLUME, (volume_id,)))
+def with_volume(db: Reader, volume_id: int) -> list[PlanRow]:
+    """Return the plans about instances, or their snapshots, that work on a custom volume, too."""
+    return _load(db, WITH_VOLUME, (volume_id,))
 
 
 def restored_with(db: Reader, volume_id: int) -> list[int]:
     """Return the ids of the instances with which a volume goes back to a snapshot."""
-    return [plan.subject_id for plan in _load(db, WITH_VOLUME, (volume_id,)) if plan.kind == "instance.restore"]
+    return [plan.subject_id for plan in with_volume(db, volume_id) if plan.kind == "instance.restore"]
 
 
 def phases(db: Reader, subject: str) -> dict[int, Phase]:

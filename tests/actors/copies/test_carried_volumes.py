@@ -14,7 +14,7 @@ from incus_actors.actors.copies.handover import Handover
 from incus_actors.actors.instances.recovery import Beginnings
 from incus_actors.errors import ApiError, MemberError
 from incus_actors.model.transaction import Statement, Transaction
-from incus_actors.model.volumes import SnapshotsPost, VolumesPost
+from incus_actors.model.volumes import BackupsPost, SnapshotsPost, VolumesPost
 from incus_actors.services.storage.volume_tools import VolumeAddress
 from incus_actors.state.queries import leases
 
@@ -91,19 +91,21 @@ async def test_one_that_comes_behind_the_last_difference_ends_the_move(owner, mo
     assert "c1" in owner.driver.running
 
 
-async def test_no_snapshot_is_accepted_that_would_stay_behind(owner, monkeypatch):
+async def test_no_snapshot_or_backup_is_accepted_that_would_stay_behind(owner, monkeypatch):
     await attach(owner)
     target, hand_over, answers = await launch(owner), Handover.hand_over, []
 
     async def late(*given):
         done = await hand_over(*given)
         snapshot = owner.volumes.snapshots.create(data_on(owner), SnapshotsPost(name="s"))
-        answers.extend(await asyncio.gather(snapshot, return_exceptions=True))
+        backup = owner.volumes.backups.create(data_on(owner), BackupsPost(name="b"))
+        answers.extend(await asyncio.gather(snapshot, backup, return_exceptions=True))
         return done
 
     monkeypatch.setattr(Handover, "hand_over", late)
     await move(owner, target)
     assert "busy" in str(answers[0])
+    assert "The volume moves to another member" in str(answers[1])
     assert await has_data(target)
 
 

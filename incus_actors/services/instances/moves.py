@@ -236,9 +236,10 @@ class InstanceMoveService:
         record = host.record(move.instance_id)
         volumes = self._volumes(record)
         check_idle(host, record)
-        attached = () if move.member_id == record.node_id else AttachedVolumes(host.database()).of(record).ids
+        attached = AttachedVolumes(host.database()).of(record)
+        carried = () if move.member_id == record.node_id or attached.hindrance else attached.ids
         details = {
-            **carrying(attached),
+            **carrying(carried),
             MEMBER: str(move.member_id),
             POOL: move.pool or host.volume_of(record).pool.name,
             PROJECT: move.project,
@@ -255,7 +256,7 @@ class InstanceMoveService:
             here = transactions.still_here(record.id, record.node_id)
             if move.origin:
                 here = transactions.set_keys(record.id, record.node_id, {ORIGIN: move.origin})
-            alone = map(plan_transactions.volume_snapshots_alone, attached)
+            alone = map(plan_transactions.volume_snapshots_alone, carried)
             await self._plans.begin(plan, here, plan_transactions.snapshots_alone(record.id), *alone)
             row = plan_queries.by_claim(host.database(), plan.new.claim)
             try:

@@ -11,6 +11,7 @@ from instance_kit import Machine, ignore, machines, until
 
 from incus_actors.actors.cluster import takeover
 from incus_actors.actors.copies.handover import Handover
+from incus_actors.actors.instances.moves import MovePlans
 from incus_actors.actors.instances.recovery import Beginnings
 from incus_actors.errors import ApiError, MemberError
 from incus_actors.model.transaction import Statement, Transaction
@@ -147,3 +148,20 @@ async def test_a_move_that_comes_back_says_so_and_brings_back_what_it_took(owner
         await move(owner, target)
     await until(lambda: "c1" in owner.driver.running)
     assert await has_data(owner)
+
+
+async def test_a_volume_that_stays_with_others_is_not_held_by_a_move(owner, monkeypatch):
+    """It may be the operator's, which a tenant only uses."""
+    data = {"type": "disk", "path": "/data", "pool": "local", "source": "data", "required": "false"}
+    for name in ("c1", "c2"):
+        await owner.create(name, devices={"data": data})
+    target, bring = await leader_of(owner.everybody), MovePlans._bring
+    await target.volumes.life.create("local", "default", VolumesPost(name="data"))
+
+    async def meanwhile(*given):
+        await owner.volumes.snapshots.create(data_on(owner), SnapshotsPost(name="s"))
+        return await bring(*given)
+
+    monkeypatch.setattr(MovePlans, "_bring", meanwhile)
+    await move(owner, target)
+    assert owner.volumes.snapshots.names(data_on(owner)) == ["s"]

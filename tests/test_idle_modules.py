@@ -9,7 +9,8 @@ from pathlib import Path
 from incus_actors.testing.lab.cluster import wait_for
 from incus_actors.testing.lab.processes import LabMember
 
-OWN_MAX = 560  #: each costs about 25 KiB and a third of a millisecond of the start
+OWN_MAX = 558  #: each costs about 25 KiB and a third of a millisecond of the start
+OF_SOME_MACHINES = ("drivers.storage.zfs", "drivers.storage.lvm")  #: imported where their tools are installed
 #: Each stands for much that it imports in turn
 OF_A_TAKEOVER = {
     "actors.instances.instance",
@@ -57,7 +58,7 @@ def test_an_idle_daemon_imports_what_it_uses_until_a_takeover_may_come(tmp_path:
         idle = own_modules(member)
         early = sorted(idle & (OF_A_TAKEOVER | OF_OTHER_WORK))
         assert not early, "`python -X importtime` says who imports it: do that in a block of `lazy.imports()`"
-        assert len(idle) <= OWN_MAX
+        assert len([name for name in idle if not name.startswith(OF_SOME_MACHINES)]) <= OWN_MAX
 
         engage = "INSERT INTO ha_members (node_id, token, longest_ms) VALUES (1, '', 1)"
         member.client.run("POST", "/internal/sql", {"database": "global", "query": engage})

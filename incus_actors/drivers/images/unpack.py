@@ -15,7 +15,6 @@ import subprocess
 import tempfile
 import uuid
 from collections.abc import Awaitable, Callable, Sequence
-from contextlib import ExitStack
 from pathlib import Path
 from typing import IO
 
@@ -28,7 +27,7 @@ from incus_actors.drivers.images.arriving import Arrival
 from incus_actors.drivers.images.base import ImageFiles
 from incus_actors.drivers.images.files import INCOMING
 from incus_actors.drivers.storage.base import DISK_FILE
-from incus_actors.drivers.storage.pool_threads import listed, on_pool
+from incus_actors.drivers.storage.pool_threads import listed, on_pool, open_on_pool
 from incus_actors.drivers.storage.sizes import check_beside
 
 with lazy.imports():
@@ -176,8 +175,7 @@ async def _extract(
     if arrival is None:
         by_name = command("-")[0] != "tar"
         data_end = await on_pool(_tables_of, source) if by_name else total + 1
-        with ExitStack() as stack:  # also who is cancelled while it is opened closes it
-            file = await on_pool(lambda: stack.enter_context(source.open("rb")))
+        with await open_on_pool(lambda: source.open("rb"), lambda file: file.close()) as file:
             words = program(command(str(source) if by_name else "-"), Within((target,), (source,)))
             await _run(words, look, stdin=subprocess.DEVNULL if by_name else file)
         report(total)

@@ -22,7 +22,7 @@ from incus_actors.drivers.qemu import memory, vsock
 from incus_actors.drivers.qemu.hypervisor import Hypervisor
 from incus_actors.drivers.qemu.layout import Layout
 from incus_actors.drivers.qemu.running import RunningMachine
-from incus_actors.drivers.storage.pool_threads import on_pool
+from incus_actors.drivers.storage.pool_threads import on_pool, open_on_pool
 from incus_actors.errors import BadRequestError
 from incus_actors.tasks import spawn
 
@@ -184,7 +184,9 @@ async def saved_memory(spec: InstanceSpec) -> AsyncIterator[SavedMemory | None]:
     """Open what a machine is to go on with, None if it begins anew: what its volume has is removed then. Raises DriverError."""
     found = None
     if spec.stateful:
-        found = await on_pool(memory.open_saved, spec.volume_dir)
+        found = await open_on_pool(
+            lambda: memory.open_saved(spec.volume_dir), lambda it: os.close(it[1]) if it else None
+        )
     else:
         await on_pool(memory.forget, spec.volume_dir)  # gigabytes, and a sync
     if found is None:

@@ -21,7 +21,7 @@ from incus_actors.drivers.base import DriverError, InstanceSpec
 from incus_actors.drivers.qemu.layout import Layout, layout_of
 from incus_actors.drivers.qemu.monitor import ask
 from incus_actors.drivers.qemu.tree import read
-from incus_actors.drivers.storage.pool_threads import on_pool
+from incus_actors.drivers.storage.pool_threads import on_pool, open_on_pool
 from incus_actors.security.certificates import written_anew
 
 if TYPE_CHECKING:
@@ -145,7 +145,7 @@ async def save(hypervisor: Hypervisor, spec: InstanceSpec, keys: Path) -> None:
         await on_pool(forget, spec.volume_dir)
         await commands.run("qemu-img", "create", "-q", "-f", "qcow2", str(spec.volume_dir / FILE), "1M")
         await on_pool((spec.volume_dir / FILE).chmod, 0o600)
-        with os.fdopen(await on_pool(_opened, spec.volume_dir / FILE, os.O_RDWR), "rb") as file:
+        with os.fdopen(await open_on_pool(lambda: _opened(spec.volume_dir / FILE, os.O_RDWR), os.close), "rb") as file:
             await transfer(hypervisor, spec.disk_name, "snapshot-save", file.fileno())
             await on_pool(os.fsync, file.fileno())
         made = spec.volume_dir / f"{KNOWN}.new"

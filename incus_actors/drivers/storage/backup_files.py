@@ -24,7 +24,7 @@ from incus_actors.drivers.base import DriverError
 from incus_actors.drivers.disk_room import with_room
 from incus_actors.drivers.images.archive import DECOMPRESSORS, DEFAULT_LIMITS, sniff
 from incus_actors.drivers.poured import Poured
-from incus_actors.drivers.storage.pool_threads import on_pool
+from incus_actors.drivers.storage.pool_threads import on_pool, open_on_pool
 from incus_actors.drivers.storage.raw_stream import open_disk, plain_to_raw
 from incus_actors.durable import sync_directory
 from incus_actors.errors import BadRequestError
@@ -163,7 +163,7 @@ async def bytes_of(data: bytes) -> AsyncGenerator[bytes, None]:
 
 async def plain_file(path: Path) -> AsyncGenerator[bytes, None]:
     """Yield a file. Raises OSError."""
-    file = await on_pool(open, path, "rb", opener=open_disk)
+    file = os.fdopen(await open_on_pool(lambda: open_disk(path), os.close), "rb")
     try:
         while chunk := await on_pool(file.read, commands.CHUNK_BYTES):
             yield chunk

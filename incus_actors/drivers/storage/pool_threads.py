@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Awaitable, Callable
-from concurrent.futures import ThreadPoolExecutor
+from concurrent.futures import Future, ThreadPoolExecutor
 from functools import partial
 from pathlib import Path
 from typing import Final, ParamSpec, TypeVar
@@ -29,6 +29,22 @@ async def on_pool(work: Callable[P, R], /, *given: P.args, **named: P.kwargs) ->
     """
     call = asyncio.get_running_loop().run_in_executor(_threads, partial(work, *given, **named))
     return await to_the_end(call, CANCELLED_S)
+
+
+async def open_on_pool(open_it: Callable[[], R], close: Callable[[R], object]) -> R:
+    """Return what `open_it` returns, as `on_pool` does. If the caller is cancelled meanwhile, that is closed whenever it comes: an open
+    file would keep the room of a deleted volume for as long as the daemon lives."""
+
+    def discard(call: Future[R]) -> None:
+        if not call.cancelled() and call.exception() is None:
+            close(call.result())
+
+    call = _threads.submit(open_it)
+    try:
+        return await to_the_end(asyncio.wrap_future(call), CANCELLED_S)
+    except asyncio.CancelledError:
+        call.add_done_callback(discard)
+        raise
 
 
 async def to_the_end(work: Awaitable[R], within_s: float = 60.0) -> R:

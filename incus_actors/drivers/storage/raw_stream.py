@@ -15,7 +15,7 @@ from pathlib import Path
 
 from incus_actors.drivers.base import DriverError
 from incus_actors.drivers.storage.base import DISK_FILE
-from incus_actors.drivers.storage.pool_threads import on_pool
+from incus_actors.drivers.storage.pool_threads import on_pool, open_on_pool
 
 _MAGIC = b"IAraw\0\0\1"
 _HEAD = struct.Struct("<8sQ")
@@ -42,7 +42,7 @@ def open_disk(path: Path | str, flags: int = os.O_RDONLY) -> int:
 async def read_disk(path: Path) -> AsyncGenerator[bytes, None]:
     """Yield a file or device. Raises DriverError."""
     try:
-        descriptor = await on_pool(open_disk, path)
+        descriptor = await open_on_pool(lambda: open_disk(path), os.close)
     except OSError as error:
         raise DriverError(f"Failed to read {path}: {error.strerror}") from error
     try:
@@ -105,7 +105,7 @@ async def write_disk(path: Path, chunks: AsyncIterator[bytes], *, device: bool =
     """
     flags = os.O_WRONLY | os.O_CLOEXEC | (0 if device else os.O_CREAT | os.O_EXCL)
     try:
-        descriptor = await on_pool(os.open, path, flags, 0o600)
+        descriptor = await open_on_pool(lambda: os.open(path, flags, 0o600), os.close)
     except OSError as error:
         raise DriverError(f"Failed to write {path}: {error.strerror}") from error
     try:

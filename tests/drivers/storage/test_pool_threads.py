@@ -4,7 +4,9 @@ from __future__ import annotations
 
 import ast
 import asyncio
+import os
 import re
+import select
 import threading
 from collections.abc import Iterator
 from pathlib import Path
@@ -13,6 +15,7 @@ import pytest
 from actor_kit import until
 
 import incus_actors
+from incus_actors.drivers.storage import pool_threads, raw_stream
 from incus_actors.drivers.storage.pool_threads import on_pool
 from incus_actors.tasks import spawn
 
@@ -145,3 +148,27 @@ async def test_the_cleanup_of_who_is_cancelled_comes_after_his_call():
     with pytest.raises(asyncio.CancelledError):
         await task
     assert order == ["call", "cleanup"]
+
+
+@pytest.mark.parametrize("waits_s", [0, 30])
+async def test_a_disk_that_opens_for_who_was_cancelled_is_closed(monkeypatch, waits_s):
+    begun, go_on, (witness, disk) = threading.Event(), threading.Event(), os.pipe()
+
+    def slowly(_path: Path) -> int:
+        begun.set()
+        go_on.wait()
+        return disk
+
+    async def read() -> None:
+        await anext(raw_stream.read_disk(Path()))
+
+    monkeypatch.setattr(raw_stream, "open_disk", slowly)
+    monkeypatch.setattr(pool_threads, "CANCELLED_S", waits_s)
+    task = spawn(read(), name="reader")
+    await until(begun.is_set)
+    task.cancel()
+    asyncio.get_running_loop().call_later(0.02, go_on.set)
+    with pytest.raises(asyncio.CancelledError):
+        await task
+    await until(lambda: select.select([witness], [], [], 0)[0])
+    os.close(witness)

@@ -13,7 +13,7 @@ from msgspec import UNSET, UnsetType, field
 Config = dict[str, str]
 Devices = dict[str, dict[str, str]]
 
-UserId = Annotated[int, msgspec.Meta(ge=0, lt=2**32)]
+UserId = Annotated[int, msgspec.Meta(ge=0, lt=2**32 - 1)]  # to the kernel the last one means "stay who you are": root
 Int64 = Annotated[int, msgspec.Meta(ge=-(2**63), le=2**63 - 1)]  #: no more is taken by Incus, nor goes to other members
 
 ZERO_TIME = "0001-01-01T00:00:00Z"

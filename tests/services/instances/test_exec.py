@@ -90,9 +90,10 @@ async def test_recorded_output_never_fills_the_disk(tmp_path, monkeypatch):
             await service.record("default", "c1", "exec_b.stdout", reader)
 
 
-def test_no_user_has_a_negative_number():
+@pytest.mark.parametrize("user", [-1, 2**32 - 1])
+def test_no_user_has_the_number_that_leaves_a_command_root(user):
     with pytest.raises(msgspec.ValidationError, match="user"):
-        msgspec.json.decode(b'{"command": ["true"], "user": -1}', type=InstanceExecPost)
+        msgspec.json.decode(b'{"command": ["true"], "user": %d}' % user, type=InstanceExecPost)
 
 
 class Listener:

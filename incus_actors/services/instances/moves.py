@@ -234,7 +234,7 @@ class InstanceMoveService:
         row says. Once that is the new one it can't be cancelled. Raises ApiError."""
         host = self._host
         record = host.record(move.instance_id)
-        volumes = self._volumes(record)
+        root = volume_queries.root_of(host.database(), record.project_id, record.name, record.node_id)
         check_idle(host, record)
         attached = AttachedVolumes(host.database()).of(record)
         carried = () if move.member_id == record.node_id or attached.hindrance else attached.ids
@@ -268,7 +268,7 @@ class InstanceMoveService:
                 raise
         # After a crash before this whoever removes the volume does it, or the next start.
         await host.forget_moved(record.project, record.name, record.type)
-        await self._forget_backups(volumes)
+        await self._forget_backups([*(() if root is None else (root.id,)), *attached.ids])
         if move.member_id != host.member_id() and row is not None:
             problem = await self._landed(move, row)
         host.lifecycle(
@@ -280,12 +280,6 @@ class InstanceMoveService:
         )
         if problem:
             raise problem if isinstance(problem, ApiError) else MemberError(str(problem))
-
-    def _volumes(self, record: InstanceRecord) -> list[int]:
-        """Return the ids of those that may go with an instance as they are."""
-        with self._host.database().snapshot() as snapshot:
-            root = volume_queries.root_of(snapshot, record.project_id, record.name, record.node_id)
-            return [*(() if root is None else (root.id,)), *AttachedVolumes(snapshot).of(record).ids]
 
     async def _forget_backups(self, volumes: Collection[int]) -> None:
         """Remove the files of those that have gone with these very volumes to another member."""

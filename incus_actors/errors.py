@@ -1,7 +1,7 @@
 """Errors in two families: theirs (ClientError, 4xx) and ours (MemberError, 5xx).
 
-Owns the exceptions that may cross a gateway; `str(error)` is exactly what the user reads (docs/rest-api.md 18),
-`status` the HTTP status, `remedy` one more sentence for logs and our own CLI. Must never carry secrets.
+Owns the exceptions that may cross a gateway; `str(error)` says what is wrong (docs/rest-api.md 18), `remedy` what to do about
+it, `status` is the HTTP status. Users read both texts (`with_remedy`). Must never carry secrets.
 """
 
 from __future__ import annotations
@@ -96,10 +96,24 @@ class NotImplementedHereError(MemberError):
         super().__init__(message, status=status, remedy=remedy)
 
 
+def remedy_of(error: BaseException) -> str:
+    """Return the remedy of an error, or of the one whose text it repeats ("Failed to …: TEXT"); "" if there is none."""
+    if isinstance(error, ApiError) and error.remedy:
+        return error.remedy
+    inner = error.__context__
+    return remedy_of(inner) if inner is not None and str(inner) in str(error) else ""
+
+
+def with_remedy(error: BaseException) -> str:
+    """Return what a user reads of an error: its text, and behind it in brackets what to do."""
+    remedy = remedy_of(error)
+    return f"{error} ({remedy})" if remedy else str(error)
+
+
 def refused_change(error: BadRequestError) -> MemberError:
     """Return how Incus refuses a change of an instance or a profile: with 500, or with 404 if a device names what isn't there. What only
     we refuse stays a 400."""
     if any(words in str(error) for words in _OUR_OWN_REFUSALS):
-        return MemberError(str(error), status=error.status)
+        return MemberError(str(error), status=error.status, remedy=error.remedy)
     is_missing = str(error).endswith((": Network not found", ": Storage pool not found", ": Storage volume not found"))
-    return MemberError(str(error), status=404 if is_missing else None)
+    return MemberError(str(error), status=404 if is_missing else None, remedy=error.remedy)

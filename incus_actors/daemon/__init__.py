@@ -19,7 +19,7 @@ from incus_actors import lazy, logs
 from incus_actors.consensus.storage.log_format import AMNESIA_NAME
 from incus_actors.daemon import kept_code
 from incus_actors.daemon.loading import quickly
-from incus_actors.errors import ApiError
+from incus_actors.errors import ApiError, with_remedy
 from incus_actors.settings import Settings
 
 log = logging.getLogger(__name__)
@@ -50,7 +50,7 @@ def run(settings: Settings, *, log_level: int) -> int:
     try:
         code = asyncio.run(daemon.main())
     except ApiError as problem:
-        log.critical("the daemon ends: %s", problem)
+        log.critical("the daemon ends: %s", with_remedy(problem))
         code = 1
     except Exception:
         log.exception("the daemon ends")

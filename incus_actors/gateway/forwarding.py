@@ -180,7 +180,7 @@ class Forwarder:
     def _address(self, member_id: int) -> str:
         address = self._address_of(member_id)
         if not address:
-            raise MemberUnreachableError(NOT_READY, remedy=f"member {member_id} has no address")
+            raise MemberUnreachableError(NOT_READY) from ConnectionError(f"member {member_id} has no address")
         return address
 
     def offline(self, member_id: int) -> str:
@@ -244,9 +244,7 @@ class Forwarder:
             with cancelled_when_gone(request):
                 return await self._exchange(request, url, body)
         except aiohttp.ServerFingerprintMismatch as error:
-            raise MemberUnreachableError(
-                NOT_READY, remedy=f"{url.host} shows a foreign certificate: {error}"
-            ) from error
+            raise MemberUnreachableError(NOT_READY) from error
         except (aiohttp.ClientConnectorError, aiohttp.ServerTimeoutError, TimeoutError) as error:
             _log.info("%s %s: %s", request.method, url, error)
             raise MemberUnreachableError(NOT_READY) from error
@@ -285,7 +283,7 @@ class Forwarder:
                 status = max(error.status, 400)  # what has no stream answers as ever
                 raise MemberError(f"Another member refused the stream: {error.message}", status=status) from error
             except (aiohttp.ClientError, TimeoutError, OSError) as error:
-                raise MemberUnreachableError(NOT_READY, remedy=repr(error)) from error
+                raise MemberUnreachableError(NOT_READY) from error
             async with upstream:
                 answer = ChannelSocket(channel)
                 await answer.prepare(request)
@@ -307,7 +305,7 @@ class Forwarder:
                     if not head.startswith(b"HTTP/1.1 101 "):
                         return await _refusal(head, reader) if int(head.split()[1]) >= 400 else None
             except (TimeoutError, OSError, asyncio.IncompleteReadError, asyncio.LimitOverrunError) as error:
-                raise MemberUnreachableError(NOT_READY, remedy=repr(error)) from error
+                raise MemberUnreachableError(NOT_READY) from error
             try:
                 connection = hijack(request, head)
             except ConnectionResetError:
@@ -341,7 +339,7 @@ class Forwarder:
     def _check_certificate(self, writer: asyncio.StreamWriter, address: str) -> None:
         der = writer.get_extra_info("ssl_object").getpeercert(binary_form=True)
         if not is_accepted(der, self._accepted()):
-            raise MemberUnreachableError(NOT_READY, remedy=f"{address} shows a foreign certificate")
+            raise MemberUnreachableError(NOT_READY) from ConnectionError(f"{address} shows a foreign certificate")
 
 
 async def _once(request: aiohttp.ClientRequest, send: aiohttp.ClientHandlerType) -> aiohttp.ClientResponse:

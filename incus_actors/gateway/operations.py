@@ -19,7 +19,7 @@ from typing import TYPE_CHECKING, Any, Literal, Protocol
 import msgspec
 from msgspec import Struct
 
-from incus_actors.errors import ApiError, BadRequestError, MemberError, NotFoundError
+from incus_actors.errors import ApiError, BadRequestError, MemberError, NotFoundError, with_remedy
 from incus_actors.gateway.events.hub import EventHub, timestamp
 from incus_actors.model.host_paths import told_to
 from incus_actors.tasks import spawn
@@ -238,7 +238,7 @@ class Operation:
             self.finish(CANCELLED, self._cancel_reason or "Operation cancelled")
             raise
         except ApiError as error:
-            self.finish(FAILURE, str(error))
+            self.finish(FAILURE, with_remedy(error))
         except Exception as error:
             _log.exception("operation %s (%s) failed", self.id, self.description)
             self.finish(FAILURE, str(error) or type(error).__name__)
@@ -362,7 +362,7 @@ class Operations:
     ) -> Operation:
         """Register and start an operation; it is Running when this returns.
 
-        Whatever `run` raises becomes status Failure with `err=str(error)`; returning is Success. For kind
+        Whatever `run` raises becomes status Failure with `err=with_remedy(error)`; returning is Success. For kind
         "websocket" give `sockets`. `project` None: an operation of the server, visible in every project. Raises BadRequestError for
         more metadata than everybody can be told.
         """

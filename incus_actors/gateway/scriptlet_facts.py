@@ -59,7 +59,7 @@ class ScriptletFacts:
             async with session.get(url, ssl=self._forwarder.tls(), timeout=timeout) as response:
                 answer = msgspec.json.decode(await response.read())
         except (aiohttp.ClientError, TimeoutError, msgspec.DecodeError) as error:
-            raise MemberUnreachableError(NOT_READY, remedy=f"{url}: {error}") from error
+            raise MemberUnreachableError(NOT_READY) from error
         if response.status != 200:
             raise MemberError(str(answer.get("error")))
         found: Mapping[str, Any] = answer["metadata"]

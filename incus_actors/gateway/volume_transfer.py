@@ -83,7 +83,7 @@ class MemberVolumes:
         try:
             ws = await self._forwarder.session().ws_connect(url, ssl=tls, max_msg_size=0, heartbeat=ping_s)
         except (aiohttp.ClientError, TimeoutError, OSError) as error:
-            raise MemberUnreachableError(NOT_READY, remedy=repr(error)) from error
+            raise MemberUnreachableError(NOT_READY) from error
         read_in_turns(ws)
         async with ws:
             yield WebSocketWire(ws)

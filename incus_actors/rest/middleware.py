@@ -28,6 +28,7 @@ from incus_actors.errors import (
     MemberError,
     OutcomeUnknownError,
     UnavailableError,
+    with_remedy,
 )
 from incus_actors.gateway.access import CALLER, caller_of
 from incus_actors.gateway.channels import CLAIM, Claim
@@ -404,11 +405,11 @@ def text_only(application: BaseHandler) -> BaseHandler:
 
 def answer_to(request: web.Request, failure: Exception, directory: Path | None) -> web.Response:
     """Return the error envelope for an exception; `directory` is the daemon's own."""
-    text = told_to(request.get(CALLER), str(failure), directory)
+    text = told_to(request.get(CALLER), with_remedy(failure), directory)
     if isinstance(failure, ApiError):
         if failure.status >= 500:
-            remedy = {"remedy": failure.remedy}
-            _log.info("%s %s: %s %s", request.method, request.path, failure.status, failure, extra=remedy)
+            cause = {"cause": repr(failure.__cause__)} if failure.__cause__ else None
+            _log.info("%s %s: %s %s", request.method, request.path, failure.status, with_remedy(failure), extra=cause)
         return error(failure.status, text)
     if isinstance(failure, web.HTTPNotFound):
         return error(404, "not found")

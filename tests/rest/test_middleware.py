@@ -366,7 +366,7 @@ async def test_without_a_quorum_reads_fail_within_a_second_and_say_what_is_missi
     assert error.startswith(
         "Failed to begin transaction: no available leader found: needs 2 of 3 voters, reachable: node1 (127.0.0.1:"
     )
-    assert error.endswith("; missing: node2 (10.0.0.2:8443), member 3 (no address)")
+    assert "; missing: node2 (10.0.0.2:8443), member 3 (no address) (start the missing members, " in error
 
 
 async def test_a_member_that_was_removed_while_it_was_away_is_told_so(member: TestMember) -> None:

@@ -22,7 +22,7 @@ from incus_actors.actors.runtime.actor import Actor, Later
 from incus_actors.actors.runtime.ref import ActorDeadError
 from incus_actors.consensus.commit import TransactionConflictError
 from incus_actors.domain.plans import Position
-from incus_actors.errors import ApiError, ConflictError, MemberError
+from incus_actors.errors import ApiError, ConflictError, MemberError, with_remedy
 from incus_actors.model.transaction import NOTHING, Transaction, joined
 from incus_actors.state.queries import plans as queries
 from incus_actors.state.queries.plans import PlanRow
@@ -118,7 +118,7 @@ class PlansActor(Actor):
                 return Later(self._run(message))
             case Look(again):
                 self._looking = False
-                self._resting.pop(again, None)
+                self._end_pause(again)
                 self._look()
                 return None
             case Finish(plan_id):
@@ -227,12 +227,15 @@ class PlansActor(Actor):
             pause_s = min(AGAIN_S * 2.0 ** max(plan.tries - 1, 0), AGAIN_MAX_S)
             self._resting[_key(plan)] = self.context.tell_after(pause_s, Look(again=_key(plan)))
 
+    def _end_pause(self, key: _Key) -> None:
+        if (cancel := self._resting.pop(key, None)) is not None:
+            cancel()
+
     async def _finish(self, plan_id: int) -> None:
         meant = queries.by_id(self._host.database(), plan_id)
         if meant is None:
             return
-        if (cancel := self._resting.pop(_key(meant), None)) is not None:
-            cancel()
+        self._end_pause(_key(meant))
         if _key(meant) in self._busy:
             await self._busy[_key(meant)].wait()
         row = queries.by_id(self._host.database(), plan_id)
@@ -300,7 +303,7 @@ class PlansActor(Actor):
     async def _turn_round(self, run: _Run, next_position: Position, error: ApiError) -> None:
         """Nothing is undone before the row says so. Raises `error` if that can't be written now."""
         try:
-            await self._write(run, next_position, None, str(error) if run.written.operation else "")
+            await self._write(run, next_position, None, with_remedy(error) if run.written.operation else "")
         except ApiError as problem:
             _log.warning("plan %d (%s) is not undone yet: %s", run.written.id, run.kind.name, problem)
             raise error from problem

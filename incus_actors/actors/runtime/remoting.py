@@ -22,7 +22,7 @@ from incus_actors.actors.runtime.messages import (
     encode_message,
 )
 from incus_actors.actors.runtime.ref import ActorDeadError, ActorRef, AskError, MailboxFullError
-from incus_actors.errors import ApiError, ClientError, MemberError
+from incus_actors.errors import ApiError, ClientError, MemberError, remedy_of
 from incus_actors.transport.codec import CodecError
 from incus_actors.transport.frames import MAX_ASK_MS, ActorFrame, FrameKind, decode_error, encode_error
 
@@ -187,7 +187,7 @@ class Remoting:
         self._reply_error(member, frame, error)
 
     def _reply_error(self, member: int, frame: ActorFrame, error: ApiError) -> None:
-        body = encode_error(type(error).__name__, error.status, str(error), error.remedy)
+        body = encode_error(type(error).__name__, error.status, str(error), remedy_of(error))
         self._post(member, ActorFrame(FrameKind.ERROR, "", "", frame.correlation, 0, "", body))
 
     def _post(self, member: int, frame: ActorFrame) -> str:

@@ -181,8 +181,7 @@ class LxcDriver:
             await asyncio.wait_for(asyncio.shield(running.ended), timeout_s)
         except TimeoutError:
             raise StopTimeoutError(
-                'Failed shutting down instance, status is "Running": context deadline exceeded',
-                remedy="use --force",
+                'Failed shutting down instance, status is "Running": context deadline exceeded'
             ) from None
         await self._host.remove_groups(running.spec, kill=True)
         if not hurry:

@@ -167,8 +167,7 @@ class ProcessDriver(ExitWatches[RunningProcess]):
                 await asyncio.wait_for(asyncio.shield(running.ended), limit_s)
             except TimeoutError:
                 raise StopTimeoutError(
-                    'Failed shutting down instance, status is "Running": context deadline exceeded',
-                    remedy="use --force",
+                    'Failed shutting down instance, status is "Running": context deadline exceeded'
                 ) from None
         finally:
             running.stopping = False

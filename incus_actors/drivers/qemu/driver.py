@@ -238,10 +238,7 @@ class QemuDriver(Migrating, ExitWatches[RunningMachine]):
         while not running.ended.done():
             left_s = until - asyncio.get_running_loop().time()
             if left_s <= 0:
-                raise StopTimeoutError(
-                    'Failed shutting down instance, status is "Running": context deadline exceeded',
-                    remedy="use --force",
-                )
+                raise StopTimeoutError('Failed shutting down instance, status is "Running": context deadline exceeded')
             try:
                 await self._hypervisor.with_domain(running.spec.disk_name, lambda domain: domain.shutdownFlags(ACPI))
             except DriverError as error:

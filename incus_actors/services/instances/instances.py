@@ -174,7 +174,7 @@ class InstanceService:
         if found is None:
             raise queries.missing(self._host.database(), project, name)
         if found.node_id != self._host.member_id():
-            raise UnavailableError("Server isn't ready yet", remedy="the instance moved while it was asked for")
+            raise UnavailableError("Server isn't ready yet")  # the instance moved while it was asked for
         return found
 
     @asynccontextmanager

@@ -1,0 +1,16 @@
+"""What users read of an error."""
+
+from __future__ import annotations
+
+import pytest
+
+from incus_actors.errors import BadRequestError, MemberError, with_remedy
+
+
+@pytest.mark.parametrize(
+    ("text", "read"), [("Failed to copy: Too small", "Failed to copy: Too small (grow it)"), ("No leader", "No leader")]
+)
+def test_a_remedy_goes_with_the_text_that_it_is_for(text: str, read: str) -> None:
+    error = MemberError(text)
+    error.__context__ = BadRequestError("Too small", remedy="grow it")
+    assert with_remedy(error) == read

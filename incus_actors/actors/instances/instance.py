@@ -116,7 +116,7 @@ class InstanceActor(Actor):
 
     async def _receive_unless_stopping(self, message: object) -> object:
         if not isinstance(message, Resume | Settle):
-            check_no_plan(self._host, self._id)
+            check_no_plan(self._host, self._id, message)
         check_free(self._clean_stop is not None, "stop")
         match message:
             case Settle():

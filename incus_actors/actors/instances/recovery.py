@@ -124,8 +124,11 @@ class Beginnings:
         base = await self.copies.take(record)
         taken = time.monotonic()
         begin = transactions.begin(record.id, record.node_id, ownership.epoch, base, self._host.now())
-        if base and ownership.came_from and (detached := self._detached(record)):
-            begin = joined(begin, transactions.give_volumes(detached, record.node_id, ownership.came_from))
+        for volume_id in self._detached(record) if base else ():
+            if ownership.came_from:
+                begin = joined(begin, transactions.give_volumes([volume_id], record.node_id, ownership.came_from))
+            else:  # that member was removed by force, with all its volumes
+                begin = joined(begin, volume_transactions.delete(volume_id, record.node_id))
         await self._host.commit(await self._without_lost_snapshots(record, begin))
         took_ms, rest_ms = (taken - began) * 1e3, (time.monotonic() - taken) * 1e3
         _log.info("instance %s begins here: %.0f ms for its volume, %.0f ms to say so", record.name, took_ms, rest_ms)

@@ -14,7 +14,7 @@ from msgspec import Struct
 from msgspec.structs import replace
 
 from incus_actors.actors.host import STORAGE_PATH, Host, check_free, check_usable
-from incus_actors.actors.instances.messages import AwaitStop, Resume, Settle, Stop, actor_of
+from incus_actors.actors.instances.messages import AwaitStop, Resume, Settle, Stop, Update, actor_of
 from incus_actors.actors.plans.kinds import Kind, Step, Work
 from incus_actors.actors.plans.plans import last_portion
 from incus_actors.actors.runtime.ref import AskError
@@ -39,6 +39,7 @@ from incus_actors.errors import ApiError, BadRequestError, NotFoundError
 from incus_actors.model.instances import Devices
 from incus_actors.model.transaction import Transaction, joined
 from incus_actors.state.queries import instance_snapshots as queries
+from incus_actors.state.queries import leases
 from incus_actors.state.queries import plans as plan_queries
 from incus_actors.state.queries.instance_snapshots import InstanceSnapshotRow
 from incus_actors.state.queries.instances import InstanceRecord
@@ -70,11 +71,25 @@ class Refresh(Struct, frozen=True):
     rows: Callable[[InstanceRecord], list[Transaction]]
 
 
-def check_no_plan(host: Host, instance_id: int) -> None:
-    """Raise BadRequestError `Instance is busy running a "restore" operation` while a plan has the instance to itself."""
+def check_no_plan(host: Host, instance_id: int, message: object = None) -> None:
+    """Raise BadRequestError `Instance is busy running a "restore" operation` while a plan has the instance to itself.
+
+    One that was taken over and has not begun takes a `message` that only removes devices: it may be waiting for a volume of a member that
+    never comes back.
+    """
     plan = plan_queries.about(host.database(), "instance", instance_id)
-    if plan is not None and plan.kind in EXCLUSIVE:
-        check_free(True, EXCLUSIVE[plan.kind])
+    if plan is None or plan.kind not in EXCLUSIVE:
+        return
+    ownership = leases.ownership(host.database(), instance_id) if EXCLUSIVE[plan.kind] == "recover" else None
+    check_free(ownership is None or not ownership.given, EXCLUSIVE[plan.kind])
+    if not (isinstance(message, Update) and _only_removes(host.record(instance_id), message)):
+        remedy = f'{plan.error}; "incus config device remove" lets it begin without a device' if plan.error else ""
+        raise BadRequestError('Instance is busy running a "recover" operation', remedy=remedy)
+
+
+def _only_removes(record: InstanceRecord, update: Update) -> bool:
+    had = record.expanded_devices
+    return update.config == record.expanded_config and all(had.get(name) == one for name, one in update.devices.items())
 
 
 def check_whole(host: Host, instance_id: int) -> None:

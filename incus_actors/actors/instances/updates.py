@@ -17,6 +17,7 @@ from incus_actors.actors.instances import disks, idmaps, nics
 from incus_actors.actors.instances.allowed import held_keys
 from incus_actors.actors.instances.messages import Update
 from incus_actors.actors.instances.profile_update import ProfileUpdate, check_stopped
+from incus_actors.actors.plans.plans import Plans
 from incus_actors.actors.runtime.system import ActorSystem
 from incus_actors.actors.storage.messages import ActivateVolume, ResizeVolume
 from incus_actors.actors.storage.open_files import limit_of
@@ -83,6 +84,8 @@ class Updates:
         free = await nics.check_change(self._host, before, after)
         with nics.plugging(self._host, before, self.profiles.wanted(after)):
             await self._apply(before, after, message, change, free)
+        if before.expanded_devices.keys() - devices.keys():
+            Plans(self._host, self._system()).hasten("instance", before.id)
 
     async def _apply(
         self,

@@ -186,6 +186,12 @@ class Plans:
         if found.error:
             raise MemberError(found.error)
 
+    def hasten(self, subject: str, subject_id: int) -> None:
+        """End the pause of an object's plan that has failed, without waiting for it: what was in its way may be gone."""
+        row = queries.about(self._host.database(), subject, subject_id)
+        if row is not None and row.tries:
+            self._system.ref(PLANS_PATH).tell(Look(again=(row.id, subject, subject_id)))
+
     async def finish(self, subject: str, subject_id: int) -> bool:
         """Have the unfinished plan of an object tried now; return whether there was one. Raises ApiError if it still fails."""
         row = queries.about(self._host.database(), subject, subject_id)

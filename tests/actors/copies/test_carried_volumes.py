@@ -11,9 +11,12 @@ from instance_kit import Machine, ignore, machines, until
 
 from incus_actors.actors.cluster import takeover
 from incus_actors.actors.copies.handover import Handover
+from incus_actors.actors.instances import recovery
 from incus_actors.actors.instances.moves import MovePlans
 from incus_actors.actors.instances.recovery import Beginnings
+from incus_actors.actors.plans import actor as plans_actor
 from incus_actors.errors import ApiError, MemberError
+from incus_actors.model.instances import InstancePatch, InstancePut
 from incus_actors.model.transaction import Statement, Transaction
 from incus_actors.model.volumes import BackupsPost, SnapshotsPost, VolumesPost
 from incus_actors.services.storage.volume_tools import VolumeAddress
@@ -50,13 +53,13 @@ async def launch(owner: Machine) -> Machine:
     return next(one for one in owner.everybody if one.host.member_id() in leases.followers(owner.database, 1))
 
 
-async def attach(machine: Machine) -> None:
-    device = Statement("INSERT INTO profiles_devices (id, profile_id, name, type) VALUES (9, 1, 'data', 2)")
+async def attach(machine: Machine, to: str = "profile") -> None:
+    device = Statement(f"INSERT INTO {to}s_devices (id, {to}_id, name, type) VALUES (9, 1, 'data', 2)")
     keys = Statement(
-        "INSERT INTO profiles_devices_config (profile_device_id, key, value)"
+        f"INSERT INTO {to}s_devices_config ({to}_device_id, key, value)"
         " VALUES (9, 'pool', 'local'), (9, 'source', 'data'), (9, 'path', '/data')"
     )
-    await machine.host.commit(Transaction((device, keys), topics=("profiles",)))
+    await machine.host.commit(Transaction((device, keys), topics=(f"{to}s",)))
 
 
 async def detach(machine: Machine) -> None:
@@ -130,6 +133,29 @@ async def test_one_that_no_copy_has_stays_with_its_files_after_a_takeover(owner,
     owner.server.cut_off(False)
     await until(lambda: not owner.volume("c1").exists())
     assert await has_data(owner)
+
+
+@pytest.mark.parametrize("removed", [False, True])
+async def test_who_waits_for_a_volume_that_no_copy_has_begins_when_that_is_detached(owner, monkeypatch, removed):
+    """Nobody could change or delete it, for good if its old member never came back."""
+    monkeypatch.setattr(recovery, "AGAIN_S", ())
+    monkeypatch.setattr(plans_actor, "AGAIN_S", 300.0)
+    target = await launch(owner)
+    life = target.instances.life
+    owner.server.cut_off()
+    await attach(target, to="instance")
+    await until(lambda: target.database.scalar("SELECT tries FROM plans"))
+    if removed:
+        await target.execute("UPDATE ha_instances SET came_from = NULL")
+    with pytest.raises(ApiError, match="busy") as refusal:
+        await life.patch("default", "c1", InstancePatch(config={"limits.cpu": "1"}))
+    assert 'before volume "data" was attached; "incus config device remove"' in refusal.value.remedy
+
+    config = dict(life.record("default", "c1").config)
+    await life.update("default", "c1", InstancePut(config=config, profiles=["default"]))
+    await until(lambda: "c1" in target.driver.running)
+    member = target.database.scalar("SELECT node_id FROM storage_volumes WHERE name = 'data'")
+    assert member == (None if removed else owner.host.member_id())
 
 
 async def test_a_move_that_comes_back_says_so_and_brings_back_what_it_took(owner, monkeypatch):

@@ -6,6 +6,7 @@ it, `status` is the HTTP status. Users read both texts (`with_remedy`). Must nev
 
 from __future__ import annotations
 
+import errno
 from typing import ClassVar
 
 #: What reading a value raises that should never have been written down. Who goes over rows of many objects catches these for
@@ -100,6 +101,8 @@ def remedy_of(error: BaseException) -> str:
     """Return the remedy of an error, or of the one whose text it repeats ("Failed to …: TEXT"); "" if there is none."""
     if isinstance(error, ApiError) and error.remedy:
         return error.remedy
+    if isinstance(error, OSError) and error.errno == errno.EDQUOT:
+        return 'the volume is full: delete files, or give it a larger "size"'
     inner = error.__context__
     return remedy_of(inner) if inner is not None and str(inner) in str(error) else ""
 

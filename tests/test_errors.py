@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import errno
+
 import pytest
 
 from incus_actors.errors import BadRequestError, MemberError, with_remedy
@@ -14,3 +16,7 @@ def test_a_remedy_goes_with_the_text_that_it_is_for(text: str, read: str) -> Non
     error = MemberError(text)
     error.__context__ = BadRequestError("Too small", remedy="grow it")
     assert with_remedy(error) == read
+
+
+def test_whatever_meets_a_full_volume_says_what_to_do() -> None:
+    assert 'give it a larger "size"' in with_remedy(OSError(errno.EDQUOT, "Disk quota exceeded"))

@@ -22,8 +22,10 @@ def make_directories(spec: InstanceSpec) -> None:
 def rename_directories(spec: InstanceSpec, new: InstanceSpec) -> None:
     """Bring them to where `new` has them, and note in the volume that its templates are to be filled in again. A new instance's still are."""
     volume = new.volume_dir if new.volume_dir.is_dir() else spec.volume_dir
+    # The way back of a rename that a full volume has refused must not fail for the same reason
+    in_place = new.instance_dir.exists() and not spec.instance_dir.exists()
     # One that has lost its volume must get through this, too, or nobody could remove it
-    if volume.is_dir() and not os.path.lexists(volume / templates.MARKER):
+    if volume.is_dir() and not in_place and not os.path.lexists(volume / templates.MARKER):
         templates.mark(volume, "rename")
     for old, target in ((spec.instance_dir, new.instance_dir), (spec.log_dir, new.log_dir)):
         if old.exists() and not target.exists():

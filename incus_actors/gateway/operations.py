@@ -241,7 +241,7 @@ class Operation:
             self.finish(FAILURE, with_remedy(error))
         except Exception as error:
             _log.exception("operation %s (%s) failed", self.id, self.description)
-            self.finish(FAILURE, str(error) or type(error).__name__)
+            self.finish(FAILURE, with_remedy(error) or type(error).__name__)
         else:
             if self._cancel_reason:
                 self.finish(CANCELLED, self._cancel_reason)

@@ -61,6 +61,13 @@ async def test_a_new_instance_that_is_renamed_still_has_all_of_them(spec: Instan
     assert (spec.volume_dir / MARKER).read_text() == "rename\n"
 
 
+def test_the_way_back_of_a_rename_that_has_moved_nothing_writes_nothing(spec: InstanceSpec, tmp_path: Path) -> None:
+    """A full volume refused both ways, and the instance was busy."""
+    spec.instance_dir.mkdir(parents=True, exist_ok=True)
+    rename_directories(replace(spec, name="c2", instance_dir=tmp_path / "c2"), spec)
+    assert not (spec.volume_dir / MARKER).exists()
+
+
 async def test_without_metadata(spec: InstanceSpec) -> None:
     (spec.volume_dir / "metadata.yaml").unlink()
     assert await apply_pending(spec, OWNER) == []

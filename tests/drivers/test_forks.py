@@ -1,6 +1,7 @@
 from __future__ import annotations
 
 import os
+import socket
 import sys
 from pathlib import Path
 
@@ -8,6 +9,7 @@ from actor_kit import until
 
 from incus_actors.drivers import helpers
 from incus_actors.drivers.forks import Forks
+from incus_actors.drivers.helpers import conversation
 
 #: What is loaded before the fork is there for each: this says so, and goes on until nobody listens.
 FORKING = f"""
@@ -58,3 +60,11 @@ async def test_a_helper_that_forks_does_not_wait_for_ever() -> None:
         talk = await forks.begin(stdin=nothing.fileno(), stdout=nothing.fileno())
     await until(lambda: forks._one is None)
     assert await talk.finish() == 0
+
+
+def test_a_conversation_ends_quietly_when_the_daemon_dies_with_an_answer_unread() -> None:
+    daemon, helper = socket.socketpair()
+    with helper:
+        with daemon:
+            conversation.send(helper.fileno(), done="1")
+        assert conversation.receive(helper.fileno()) == []

@@ -27,7 +27,10 @@ def read_exactly(descriptor: int, size: int) -> bytes:
 
 def receive(control: int) -> Fields:
     """Return the next message; empty at the end of the conversation."""
-    head = read_exactly(control, 4)
+    try:
+        head = read_exactly(control, 4)
+    except ConnectionResetError:  # the daemon has died with our last answer unread
+        return []
     if len(head) < 4:
         return []
     parts = read_exactly(control, int.from_bytes(head, "big")).decode("utf-8", "surrogateescape").split("\0")

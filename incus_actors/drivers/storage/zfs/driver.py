@@ -29,7 +29,7 @@ from incus_actors.drivers.storage.raw_stream import read_disk
 from incus_actors.drivers.storage.sizes import check_beside, enlarge, fit, full_bytes, own_size, too_much, wanted_size
 from incus_actors.drivers.storage.specs import PoolSpec, Usage, VolumeSpec
 from incus_actors.drivers.storage.zfs import tools
-from incus_actors.drivers.storage.zfs.pools import DELETED, ZFS, ZfsPools
+from incus_actors.drivers.storage.zfs.pools import DELETED, SENDING, ZFS, ZfsPools
 from incus_actors.errors import BadRequestError
 
 with lazy.imports():
@@ -38,7 +38,6 @@ with lazy.imports():
     from incus_actors.drivers.storage.zfs.receiver import ZfsReceiver
 
 _SNAPSHOT = "snapshot-"
-_SENDING = "sending-"  #: a moment that somebody reads
 _CLONED = "readonly"  #: the snapshot of an image that instances are cloned from
 _SETTLING_BYTES = 256 << 10  #: by so much ZFS may correct what it says a volume uses
 READERS_S = 60.0  #: so long a removal waits for those who read what is to go
@@ -71,6 +70,9 @@ class ZfsStorage(ZfsPools):
         """Mount it if it isn't; return its path. Raises DriverError."""
         path, dataset = self.volume_path(volume), self.dataset(volume)
         if not await on_pool(os.path.ismount, path) and not await tools.mounted(dataset):
+            if await tools.value(dataset, "mountpoint") != str(path):  # its rename has ended after `reconcile`
+                await self._move(dataset, dataset, path)
+                return path
             await on_pool(path.mkdir, mode=0o700, exist_ok=True)
             await tools.mounting("zfs", "mount", dataset)
         return path
@@ -156,13 +158,17 @@ class ZfsStorage(ZfsPools):
 
     async def rename_volume(self, volume: VolumeSpec, new: VolumeSpec) -> None:
         """Rename within the pool, snapshots too. Raises DriverError if the new name is taken."""
-        if await tools.exists(self.dataset(new)):
-            raise DriverError(f'Volume "{new.name}" already exists in storage pool "{new.pool.name}"')
         dataset = self.dataset(volume)
+        if await tools.exists(self.dataset(new)):
+            place = await tools.value(self.dataset(new), "mountpoint")
+            if place != str(self.volume_path(volume)) or await tools.exists(dataset):
+                raise DriverError(f'Volume "{new.name}" already exists in storage pool "{new.pool.name}"')
+            dataset = self.dataset(new)  # `zfs rename` has outlived the daemon that began it
         with self._renaming(volume, dataset):
             if new.kind == "custom":  # it may be what a dead server had written: no copy is to be made of that
                 await self._forget_generations(dataset)
             await self._move(dataset, self.dataset(new), self.volume_path(new))
+            await on_pool(self._remove_mountpoint, self.volume_path(volume))  # of a try that has failed half way
 
     @contextlib.contextmanager
     def _renaming(self, volume: VolumeSpec, name: str) -> Iterator[None]:
@@ -265,7 +271,7 @@ class ZfsStorage(ZfsPools):
 
     async def restore_snapshot(self, volume: VolumeSpec, snapshot: str) -> None:
         """Roll back, at once. Raises DriverError when later snapshots would be lost by that."""
-        await self._after_readers(volume, lambda name: name.startswith(f"{self.dataset(volume)}@{_SENDING}"))
+        await self._after_readers(volume, lambda name: name.startswith(f"{self.dataset(volume)}@{SENDING}"))
         async with tools.no_snapshots(self.dataset(volume)):
             await self._roll_back(volume, snapshot)
         await self._hold(volume, strict=False)
@@ -310,7 +316,7 @@ class ZfsStorage(ZfsPools):
     async def _frozen(self, volume: VolumeSpec, snapshot: str) -> AsyncIterator[str]:
         """Yield the full name of a snapshot: the one that is named, or one of this moment."""
         dataset = self.dataset(volume)
-        name = f"{dataset}@{_SNAPSHOT}{snapshot}" if snapshot else f"{dataset}@{_SENDING}{uuid.uuid4().hex}"
+        name = f"{dataset}@{_SNAPSHOT}{snapshot}" if snapshot else f"{dataset}@{SENDING}{uuid.uuid4().hex}"
         if self._renamed & {dataset, name}:
             raise DriverError(f"Volume {volume.label} is being renamed")
         async with contextlib.AsyncExitStack() as afterwards:

@@ -39,6 +39,7 @@ from incus_actors.drivers.storage.zfs.lines import (
     strays,
     written_since,
 )
+from incus_actors.drivers.storage.zfs.pools import COMPARING
 from incus_actors.errors import ApiError
 
 if TYPE_CHECKING:
@@ -335,7 +336,7 @@ class ZfsGenerations:
         began = await tools.value(dataset, BEGAN)
         if name not in places and list(places)[-1:] != [began]:
             return True
-        now = f"{dataset}@comparing-{uuid.uuid4().hex}"
+        now = f"{dataset}@{COMPARING}{uuid.uuid4().hex}"
         await tools.snapshot(now)
         try:
             return not await self._is_same(places[name if name in places else began], now)

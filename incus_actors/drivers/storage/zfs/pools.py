@@ -22,7 +22,7 @@ from incus_actors.drivers.storage.base import RAW, TAR
 from incus_actors.drivers.storage.generations import DIRECTORY
 from incus_actors.drivers.storage.mounted_pools import MountedPools
 from incus_actors.drivers.storage.pool_paths import KINDS
-from incus_actors.drivers.storage.pool_threads import on_pool, to_the_end
+from incus_actors.drivers.storage.pool_threads import listed, on_pool, to_the_end
 from incus_actors.drivers.storage.specs import PoolSpec, Usage, VolumeSpec
 from incus_actors.drivers.storage.zfs import tools
 from incus_actors.errors import BadRequestError
@@ -30,6 +30,8 @@ from incus_actors.model.config_values import is_true
 
 ZFS = "zfs"  #: the format of streams that only ZFS understands
 DELETED = "incus-actors:deleted"  #: of an image that stays for its clones
+SENDING, COMPARING = "sending-", "comparing-"  #: begin the names of moments that somebody reads
+_OF_VOLUMES = ("containers", "custom", "virtual-machines")
 _DATASETS = ("containers", "custom", "deleted", "images", DIRECTORY, "virtual-machines", "work")
 _POOL_NAME = re.compile(r"[A-Za-z][A-Za-z0-9_.:-]*(/[A-Za-z0-9][A-Za-z0-9_.: -]*)*")
 
@@ -212,7 +214,32 @@ class ZfsPools(MountedPools):
             if dataset.startswith(prefix):
                 await self.destroy(dataset)
                 removed.append(f"unfinished volume {dataset} removed")
-        return removed
+        return [*removed, *await self._reconcile_volumes(pool)]
+
+    async def _reconcile_volumes(self, pool: PoolSpec) -> list[str]:
+        """A volume is known by its directory, and no command changes that together with its dataset: let directories follow datasets. And
+        remove the moments that somebody was reading: they keep their room, and every restore from going back."""
+        root, top = self.root(pool), self.pool_path(pool)
+        text = await run("zfs", "list", "-H", "-r", "-t", "filesystem,snapshot", "-o", "name,mountpoint", root)
+        places = {name: Path(place) for name, _, place in (line.partition("\t") for line in text.splitlines())}
+        directories = {path for kind in _OF_VOLUMES for path in await listed(top, f"{kind}/*")}
+        done = []
+        for name, place in places.items():
+            path, snapshot = top / name.removeprefix(f"{root}/"), name.partition("@")[2]
+            is_volume = path.parent.parent == top and path.parent.name in _OF_VOLUMES and place.is_relative_to(top)
+            try:
+                if snapshot.startswith((SENDING, COMPARING)):
+                    await tools.if_there("zfs", "destroy", name)
+                    done.append(f"{name} removed, which nobody reads any more")
+                elif is_volume and (place != path or path not in directories):
+                    await self._move(name, name, path)
+                    done.append(f"{name} has its place again")
+            except (DriverError, OSError) as error:  # it costs this volume, not the pool
+                done.append(f"{name} stays as it is: {error}")
+        for path in directories:
+            if f"{root}/{path.relative_to(top)}" not in places:
+                await on_pool(self._remove_mountpoint, path)
+        return done
 
     async def cached_images(self, pool: PoolSpec) -> list[str]:
         """Return the fingerprints of the images that are cached in a pool."""
@@ -317,11 +344,13 @@ class ZfsPools(MountedPools):
                 await on_pool(self._renew_mountpoint, old_path)
             await tools.when_free("zfs", "rename", dataset, new)
         await on_pool(path.mkdir, mode=0o700, exist_ok=True)
-        await tools.mounting("zfs", "set", f"mountpoint={path}", new)
-        if not await tools.mounted(new):
-            await tools.mounting("zfs", "mount", new)
-        if old_path != path and old_path.is_absolute():
-            await on_pool(self._remove_mountpoint, old_path)
+        try:
+            await tools.mounting("zfs", "set", f"mountpoint={path}", new)
+            if not await tools.mounted(new):
+                await tools.mounting("zfs", "mount", new)
+        finally:  # whoever undoes this must see that the old name has nothing
+            if old_path != path and old_path.is_absolute():
+                await on_pool(self._remove_mountpoint, old_path)
 
     @contextlib.asynccontextmanager
     async def _working(self, pool: PoolSpec) -> AsyncIterator[tuple[str, Path]]:

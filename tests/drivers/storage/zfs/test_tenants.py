@@ -1,4 +1,4 @@
-"""What a tenant found on ZFS: removals beside readers, full volumes, and moves that bring more than a disk may hold."""
+"""What a tenant found on ZFS: removals beside readers, full volumes, killed renames, and moves that bring more than a disk may hold."""
 
 from __future__ import annotations
 
@@ -23,11 +23,12 @@ from incus_actors.drivers.storage.base import TAR
 from incus_actors.drivers.storage.path_storage import tar_of
 from incus_actors.drivers.storage.specs import VolumeSpec
 from incus_actors.drivers.storage.zfs import driver as zfs_driver
+from incus_actors.drivers.storage.zfs import tools
 from incus_actors.drivers.storage.zfs.pools import ZFS
 from incus_actors.errors import BadRequestError, MemberError
 from incus_actors.tasks import spawn
 
-from .datasets_kit import custom
+from .datasets_kit import custom, run
 
 pytestmark = [pytest.mark.real, pytest.mark.may_skip]
 
@@ -151,3 +152,29 @@ async def test_a_snapshot_that_is_read_keeps_its_name(driver, pool):
         with pytest.raises(DriverError, match="is being copied or backed up"):
             await driver.rename_snapshot(volume, "s", "t")
     await driver.rename_snapshot(volume, "s", "t")
+
+
+@pytest.mark.parametrize("died", ["without a directory", "renamed", "before its rename ended", "with both directories"])
+async def test_a_rename_goes_on_wherever_its_daemon_has_died(driver, pool, died):
+    """The row kept the old name, and the files had the new one for good."""
+    old, new = custom(pool, "old"), custom(pool, "new")
+    (await driver.create_volume(old) / "file").write_text("precious")
+    run("zfs", "snapshot", f"{driver.dataset(old)}@sending-1")
+    run("zfs", "unmount", driver.dataset(old))
+    if died == "before its rename ended":
+        await driver.reconcile(pool)
+    if died == "without a directory":
+        driver.volume_path(old).rmdir()
+    else:
+        await tools.when_free("zfs", "rename", driver.dataset(old), driver.dataset(new))
+    if died == "with both directories":
+        driver.volume_path(new).mkdir()
+        await tools.mounting("zfs", "set", f"mountpoint={driver.volume_path(new)}", driver.dataset(new))
+    if died != "before its rename ended":
+        await driver.reconcile(pool)
+
+    if driver.has_volume(old):  # as its plan does
+        await driver.rename_volume(old, new)
+    assert (await driver.activate_volume(new) / "file").read_text() == "precious"
+    assert not driver.has_volume(old)
+    assert await tools.snapshots_of(driver.dataset(new)) == []

@@ -138,12 +138,14 @@ def _load(volume: Path, triggers: list[str]) -> dict[str, dict[str, object]]:
         return {}
     loaded = bounded_yaml.load(content)
     templates = loaded.get("templates") if isinstance(loaded, dict) else None
+    if not isinstance(templates, dict | None) or any("\0" in str(path) for path in templates or ()):
+        raise ValueError('"templates" is no map of paths')
     return {str(path): item for path, item in (templates or {}).items() if isinstance(item, dict)}
 
 
 def _text(spec: InstanceSpec, template: Mapping[str, object]) -> str:
     name = str(template.get("template", ""))
-    if not name or "/" in name or name.startswith("."):
+    if not name or "/" in name or "\0" in name or name.startswith("."):
         raise UnsupportedTemplateError(f"bad template name {name!r}")
     # No instance can make a link there, but an older refresh has left some
     if (spec.volume_dir / "templates").is_symlink():

@@ -169,3 +169,22 @@ async def test_the_directory_of_templates_is_no_link(spec: InstanceSpec, tmp_pat
     mark(spec.volume_dir, "create")
     assert await apply_pending(spec, OWNER)
     assert list((spec.rootfs / "etc").iterdir()) == []
+
+
+@pytest.mark.parametrize(
+    ("templates", "text"),
+    [
+        (r'{"/g\0": {when: [start], template: t}}', "x"),
+        (r'{"/g\0": {when: [start], template: t}}', "{% if 1 %}x{% endif %}"),
+        (r'{/g: {when: [start], template: "t\0"}}', "x"),
+        ("{/g: {when: [start], template: t}}", r'{{ "\udc80" }}'),
+        ("{/g: {when: [start], template: t}}", r'{{ "\ud800" }}'),
+        ("{/g: {when: [start], template: t}}", "{% if 1 %}\0{% endif %}"),
+        ("[start]", "x"),
+        ("start", "x"),
+    ],
+)
+async def test_nonsense_that_a_backup_brings_costs_its_template(spec: InstanceSpec, templates: str, text: str) -> None:
+    (spec.volume_dir / "metadata.yaml").write_text(f"templates: {templates}")
+    (spec.volume_dir / "templates/t").write_text(text)
+    assert len(await apply_pending(spec, OWNER)) + (spec.rootfs / "g").exists() == 1

@@ -69,7 +69,18 @@ def read_metadata(volume: Path) -> dict[str, Any]:
         return {}
     except (OSError, ValueError) as error:
         raise MemberError(f"metadata.yaml can't be read: {error}") from error
-    return found if isinstance(found, dict) else {}
+    if not isinstance(found, dict):
+        return {}
+    found = {key: value for key, value in found.items() if value is not None}
+    return found | {"properties": _texts(found.get("properties", {}))}
+
+
+def _texts(properties: object) -> dict[str, str]:
+    """Return properties as their image has them: `release: 12` is a text. Raises MemberError."""
+    if not isinstance(properties, dict) or any(isinstance(one, dict | list | set) for one in properties.values()):
+        raise MemberError("metadata.yaml can't be read: its properties are no map of texts")
+    given = {key: value for key, value in properties.items() if value is not None}
+    return {str(key): str(value).lower() if isinstance(value, bool) else str(value) for key, value in given.items()}
 
 
 def write_metadata(volume: Path, metadata: dict[str, Any]) -> None:

@@ -43,7 +43,7 @@ log = logging.getLogger(__name__)
 Nic = Mapping[str, str]
 
 _UNFINISHED: Final = "unfinished"  #: in the file: it is being tuned, and may have what it had or what it is to get
-_COMING: Final = "coming"  #: in the file: half made, if that was broken off; as no wanted nic has this, it is taken out
+_COMING: Final = "coming"  #: in the file: half made or half gone; as no wanted nic has this, it is taken out
 #: What can change without taking the nic out.
 _TUNED: Final = (
     "limits.ingress",
@@ -273,7 +273,12 @@ async def plug(helper: NetworkHelper, spec: InstanceSpec, pid: int, hands: Hands
 async def _plug(helper: NetworkHelper, spec: InstanceSpec, hands: Hands) -> None:
     wanted, there = nics_of(spec), noted(spec)
     for name in [name for name, nic in there.items() if _made(wanted.get(name, {})) != _made(nic)]:
-        await hands.take(name, there[name])  # first: until then it needs its filters
+        note(spec, {**there, name: {**there[name], _COMING: "1"}})
+        try:
+            await hands.take(name, there[name])  # first: until then it needs its filters
+        except DriverError:
+            note(spec, there)
+            raise
         await _untune(helper, there[name])
         del there[name]
         note(spec, there)

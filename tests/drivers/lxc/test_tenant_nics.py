@@ -138,6 +138,13 @@ async def test_what_is_broken_off_leaves_nothing(lxc_machine: Machine, monkeypat
         assert [link["ifname"] for link in json.loads(ip("-j", "link"))] == ["lo", "br0"], "a half-made nic goes"
 
         await driver.update_devices(routed)
+        with monkeypatch.context() as patch:
+            patch.setattr(nics, "_untune", AsyncMock(side_effect=asyncio.CancelledError))
+            with pytest.raises(asyncio.CancelledError):
+                await driver.update_devices(replace(spec, devices={}))
+        await driver.update_devices(routed)
+        assert "eth0" in ((await driver.state(spec)).network or {}), "one that was half gone comes back"
+
         stopping = spawn(driver.stop(routed, force=True), name="stop")
         monkeypatch.setattr(driver._host, "remove_groups", AsyncMock(side_effect=asyncio.CancelledError))
         await asyncio.wait([stopping])  # given up just when it has ended

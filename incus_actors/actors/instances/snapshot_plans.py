@@ -33,6 +33,7 @@ from incus_actors.actors.storage.plans import added
 from incus_actors.domain.instance_config import SAVED
 from incus_actors.domain.instances import expand_devices, root_disk
 from incus_actors.drivers.base import RunStatus
+from incus_actors.drivers.storage.base import MOMENT
 from incus_actors.drivers.storage.sizes import own_size
 from incus_actors.drivers.storage.specs import VolumeSpec
 from incus_actors.errors import ApiError, BadRequestError, NotFoundError
@@ -133,7 +134,10 @@ class SnapshotPlans:
                 ),
                 resumes=True,
             ),
-            Kind("instance.refresh", (Step("files", self._refresh, self._undo_refresh),)),
+            Kind(
+                "instance.refresh",
+                (Step("files", self._refresh, self._undo_refresh), Step("tidy", self._refreshed, final=True)),
+            ),
         )
 
     async def _ask(self, message: object) -> None:
@@ -244,6 +248,9 @@ class SnapshotPlans:
             raise BadRequestError("Failed getting exclusive access to target instance: Instance is running")
         await self._ask(RefreshVolume(self._host.volume_of(record), added(work), wish.bring))
         return await last_portion(self._host, work.plan, wish.rows(record))
+
+    async def _refreshed(self, work: Work) -> None:
+        await self._ask(DeleteSnapshot(self._host.volume_of(self._host.record(work.subject_id)), MOMENT))
 
     async def _undo_refresh(self, work: Work) -> None:
         """A snapshot with a row stays: it has come whole, or somebody has taken that name just before this began."""

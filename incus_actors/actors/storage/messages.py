@@ -143,8 +143,8 @@ Bring = Callable[[str, Path], Awaitable[None]]
 
 class RefreshVolume(Struct, frozen=True):
     """Bring a volume up to date: `bring` gives it what each of `snapshots` holds, the oldest first, and in the end what the other
-    volume holds now. Each of them is kept as a snapshot. After a failure UndoRefresh makes it what it was. `new`: it is being made,
-    and this ends when its asker gives up."""
+    volume holds now. Each of them is kept as a snapshot. UndoRefresh makes it what it was, until the asker deletes the snapshot MOMENT:
+    when the rows say that it is done. `new`: it is being made, there is no way back, and this ends when its asker gives up."""
 
     volume: VolumeSpec
     snapshots: Sequence[str]

@@ -27,6 +27,7 @@ from incus_actors.actors.storage.messages import (
     UndoRefresh,
 )
 from incus_actors.drivers.storage import backup_files
+from incus_actors.drivers.storage.base import MOMENT
 from incus_actors.drivers.storage.specs import VolumeSpec
 from incus_actors.errors import NotFoundError
 from incus_actors.model.phases import Phase
@@ -78,7 +79,10 @@ class VolumePlans:
             Kind("volume.keep", (Step("files", _fill, self._forget_if_empty),)),
             Kind("volume.delete", (Step("files", self._remove, final=True), Step("rows", self._forget, final=True))),
             Kind("volume.rename", (Step("files", self._rename, self._rename_back),), resumes=True),
-            Kind("volume.refresh", (Step("files", self._refresh, self._undo_refresh),)),
+            Kind(
+                "volume.refresh",
+                (Step("files", self._refresh, self._undo_refresh), Step("tidy", self._refreshed, final=True)),
+            ),
             Kind(
                 "volume_snapshot.create",
                 (Step("rows", undo=_forget_snapshot), Step("files", _fill, self._remove_snapshot)),
@@ -147,6 +151,9 @@ class VolumePlans:
         message = RefreshVolume(volume, added(work), wish.bring)
         await self._system.ref(STORAGE_PATH).ask(message, deadline_s=DAY_S)
         return await last_portion(self._host, work.plan, wish.rows)
+
+    async def _refreshed(self, work: Work) -> None:
+        await self._ask(DeleteSnapshot(self._volume(work)[1], MOMENT))
 
     async def _undo_refresh(self, work: Work) -> None:
         """A snapshot with a row stays: it has come whole, or somebody has taken that name just before this began."""

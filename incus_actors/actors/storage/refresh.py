@@ -37,7 +37,8 @@ async def refresh(driver: StorageDriver, wish: RefreshVolume) -> None:
             await driver.create_snapshot(volume, snapshot)
     await _bound(driver, volume, 0)
     await trees.sync(path)  # before the way back goes
-    await driver.delete_snapshot(volume, MOMENT)
+    if wish.new:
+        await driver.delete_snapshot(volume, MOMENT)
 
 
 async def undo_refresh(driver: StorageDriver, wish: UndoRefresh) -> None:

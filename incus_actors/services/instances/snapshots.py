@@ -117,7 +117,7 @@ class InstanceSnapshotService:
     async def create(self, project: str, name: str, post: InstanceSnapshotsPost, caller: Caller | None = None) -> None:
         """Keep an instance as it is now, running or not. Raises what the operation shows as its error."""
         record = self._life.record(project, name)
-        snapshot_plans.check_no_plan(self._host, record.id)
+        snapshot_plans.check_idle(self._host, record)
         if post.stateful:
             if record.type == "virtual-machine":
                 check_stateful(self._host, record, "snapshot")

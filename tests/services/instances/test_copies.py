@@ -3,11 +3,13 @@
 from __future__ import annotations
 
 import os
+from unittest.mock import AsyncMock
 
 import pytest
 from files_kit import check_strange_files, strange_files
 from instance_kit import machines, served, until
 
+from incus_actors.actors.instances import snapshot_plans
 from incus_actors.drivers import rsync
 from incus_actors.drivers.base import DriverError, RunStatus
 from incus_actors.state.queries import plans as plan_queries
@@ -215,6 +217,19 @@ async def test_a_refresh_that_fails_leaves_what_was_there(machine, api, monkeypa
     machine.driver.running["c2"] = RunStatus.RUNNING
     text = "Failed getting exclusive access to target instance: Instance is running"
     assert await api("POST", ALL, refresh_of("c1", "c2")) == (400, text)
+
+
+async def test_a_refresh_has_its_way_back_until_the_rows_say_that_it_is_done(machine, api, monkeypatch):
+    """One that failed at its very end was "undone", and its target had lost its own files."""
+    assert (await api("POST", ALL, copy_of("c1", "c2")))[0] == 200
+    (machine.volume("c1") / "rootfs/etc/content").write_text("later")
+    with monkeypatch.context() as patch:
+        patch.setattr(snapshot_plans, "last_portion", AsyncMock(side_effect=DriverError("no rows")))
+        assert (await api("POST", ALL, refresh_of("c1", "c2")))[1]["err"] == "no rows"
+    assert contents(machine, "c2") == "x"
+    assert (await api("POST", ALL, refresh_of("c1", "c2")))[0] == 200
+    assert contents(machine, "c2") == "later"
+    assert not (machine.volume("c2").parent.parent / "containers-snapshots/c2").exists()
 
 
 async def test_a_refresh_from_another_member(tmp_path):

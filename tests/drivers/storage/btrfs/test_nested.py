@@ -143,7 +143,7 @@ async def test_a_refresh_brings_and_removes_them(driver, other, volume):
             await rsync.renew(source, target)
 
     for last in (False, True):
-        await refresh(driver, RefreshVolume(there, (), bring))
+        await refresh(driver, RefreshVolume(there, (), bring, new=True))
         assert seen(driver.volume_path(there)) == seen(path)
         if not last:
             change(path)

@@ -61,14 +61,17 @@ class InstanceRefreshService:
         source = find_source(self._host.database(), project, post, caller)
         if source.record.id == target.id:
             raise BadRequestError("An instance can't be refreshed from itself")
-        files = self._files.of(source.volume, "", counter(target.name, report))
+        wanted = "" if source.snapshot is None else source.snapshot.name
+        files = self._files.of(source.volume, wanted, counter(target.name, report))
 
         async def bring(snapshot: str, path: Path) -> None:
             check_whole(self._host, source.record.id)
             await files(snapshot, path)
             check_whole(self._host, source.record.id)
 
-        snapshots: Sequence[InstanceSnapshotRow] | None = None if post.source.instance_only else source.snapshots
+        snapshots: Sequence[InstanceSnapshotRow] | None = (
+            None if wanted or post.source.instance_only else source.snapshots
+        )
         if snapshots and post.source.refresh_exclude_older:
             snapshots = without_older(self._snapshots.rows(target), snapshots)
         await self.refresh(target, snapshots, bring, caller)

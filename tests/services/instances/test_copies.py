@@ -270,3 +270,12 @@ async def test_a_refresh_sees_other_contents_of_the_same_size_and_time(tmp_path,
                 os.utime(volume / "rootfs/etc/content", (5, 5))
             assert (await api("POST", ALL, refresh_of("c1", "c2")))[0] == 200
         assert contents(target, "c2") == ("x" if source == "older" else "y")
+
+
+async def test_a_refresh_from_a_snapshot_brings_that_and_leaves_the_snapshots(machine, api):
+    await api("POST", f"{ALL}/c1/snapshots", {"name": "s1"})
+    (machine.volume("c1") / "rootfs/etc/content").write_text("later")
+    await api("POST", ALL, copy_of("c1", "c2"))
+    assert (await api("POST", ALL, copy_of("c1/s1", "c2", source={"refresh": True})))[0] == 200
+    assert (machine.volume("c2") / "rootfs/etc/content").read_text() == "x"
+    assert (await api("GET", f"{ALL}/c2/snapshots"))[1] == [f"{ALL}/c2/snapshots/s1"]

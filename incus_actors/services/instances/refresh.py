@@ -61,6 +61,8 @@ class InstanceRefreshService:
         source = find_source(self._host.database(), project, post, caller)
         if source.record.id == target.id:
             raise BadRequestError("An instance can't be refreshed from itself")
+        if source.record.type != target.type:
+            raise BadRequestError("An instance can only be refreshed from another one of the same type")
         wanted = "" if source.snapshot is None else source.snapshot.name
         files = self._files.of(source.volume, wanted, counter(target.name, report))
 

@@ -170,3 +170,11 @@ async def test_its_memory_goes_where_it_goes(pair):
     assert status == 200, operation
     assert [(new / name).read_text() for name in (FILE, KNOWN)] == [FILE, KNOWN]
     assert second.host.record(1).name == "v1"
+
+
+async def test_a_machine_is_not_refreshed_from_a_container(machine, api):
+    await machine.create("c1", source=InstanceSource(type="none"))
+    await api("PUT", f"{ONE}/state", STOP)
+    source = {"type": "copy", "source": "c1", "refresh": True}
+    _, operation = await api("POST", "/1.0/instances", {"name": "v1", "source": source})
+    assert operation["err"] == "An instance can only be refreshed from another one of the same type"

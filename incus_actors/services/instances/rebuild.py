@@ -14,6 +14,7 @@ from incus_actors.actors.instances.plans import Contents
 from incus_actors.actors.plans.plans import Plans
 from incus_actors.actors.runtime.ref import AskError
 from incus_actors.actors.runtime.system import ActorSystem
+from incus_actors.domain.instance_config import SAVED
 from incus_actors.drivers.base import ProgressReport, RunStatus
 from incus_actors.errors import ApiError, BadRequestError, MemberError, NotFoundError
 from incus_actors.model.caller import Caller
@@ -114,7 +115,7 @@ class RebuildService:
     async def _run(self, record: InstanceRecord, keys: dict[str, str], contents: Contents | None) -> None:
         """Raises ApiError."""
         no_snapshots = snapshot_transactions.none_of(record.id)  # some may have been made meanwhile
-        with self._plans.new("instance.rebuild", record.id, keys) as plan:
+        with self._plans.new("instance.rebuild", record.id, {**keys, SAVED: ""}) as plan:
             here = transactions.still_theirs(record.id, record.node_id, record.project_id)
             await self._plans.begin(
                 plan, replace(here, guards=(*here.guards, no_snapshots)), refusals=_refusals(contents)

@@ -178,3 +178,9 @@ async def test_a_machine_is_not_refreshed_from_a_container(machine, api):
     source = {"type": "copy", "source": "c1", "refresh": True}
     _, operation = await api("POST", "/1.0/instances", {"name": "v1", "source": source})
     assert operation["err"] == "An instance can only be refreshed from another one of the same type"
+
+
+async def test_its_saved_memory_goes_with_a_rebuild(api):
+    await api("PUT", f"{ONE}/state", STOP)
+    assert (await api("POST", f"{ONE}/rebuild", {"source": {"type": "none"}}))[0] == 200
+    assert not (await api("GET", ONE))[1]["stateful"]

@@ -66,6 +66,13 @@ def to_delete(host: Host, record: InstanceRecord, snapshot: InstanceSnapshotRow)
     return _detail([(its.volume_id, its.created_at) for its in own])
 
 
+def to_expire(host: Host, record: InstanceRecord, snapshot: InstanceSnapshotRow) -> list[int]:
+    """Return the ids of the volumes that keep a part of a snapshot, the root's too: none is to expire before the others."""
+    root = queries.root_of(host.database(), record.project_id, record.name, record.node_id)
+    own = [volume.id for volume, its, others in _of(host, record, snapshot) if its and not others]
+    return own if root is None else [root.id, *own]
+
+
 async def to_restore(host: Host, record: InstanceRecord, snapshot: InstanceSnapshotRow) -> dict[str, str]:
     """Return the details for going back to a snapshot. Raises ApiError if a volume is to go back, too, and can't."""
     if not is_true(record.expanded_config.get(KEY)):

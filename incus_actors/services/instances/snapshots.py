@@ -206,8 +206,9 @@ class InstanceSnapshotService:
             if expect is not None:
                 expect(editable(found))
             expires_at = normal_time(put.expires_at or "")
+            volumes = attached_snapshots.to_expire(self._host, record, found)
             await self._host.commit(
-                transactions.update(found.id, "" if expires_at == ZERO_TIME else expires_at, (guard,))
+                transactions.update(found.id, "" if expires_at == ZERO_TIME else expires_at, (guard,), volumes)
             )
             return record
 

@@ -89,13 +89,19 @@ def insert(instance_id: int, new: NewInstanceSnapshot, *, planned: bool) -> Tran
     return Transaction(tuple(statements), (allowed,), TOPICS)
 
 
-def update(snapshot_id: int, expires_at: str, guards: Sequence[Guard] = ()) -> Transaction:
-    """Return the change of what can be changed. Conflicts: "gone", those of `guards`."""
+def update(snapshot_id: int, expires_at: str, guards: Sequence[Guard] = (), volumes: Sequence[int] = ()) -> Transaction:
+    """Return the change of what can be changed; also of what `volumes` keep of that moment, unless it has got a time of its own.
+    Conflicts: "gone", those of `guards`."""
+    theirs = (
+        "UPDATE storage_volumes_snapshots SET expiry_date = ? WHERE storage_volume_id = ?"
+        " AND (creation_date, expiry_date) IS (SELECT creation_date, expiry_date FROM instances_snapshots WHERE id = ?)"
+    )
+    first = (Statement(theirs, (expires_at or None, volume, snapshot_id)) for volume in volumes)
     statement = Statement(
         "UPDATE instances_snapshots SET expiry_date = ? WHERE id = ?",
         (expires_at or None, snapshot_id),
     )
-    return Transaction((statement,), (_there(snapshot_id), *guards), TOPICS)
+    return Transaction((*first, statement), (_there(snapshot_id), *guards), TOPICS)
 
 
 def rename(snapshot_id: int, instance_id: int, old: str, new: str, *, planned: bool) -> Transaction:

@@ -13,7 +13,7 @@ from incus_actors.actors.storage.attached_snapshots import KEY
 from incus_actors.drivers.base import DriverError, RunStatus
 from incus_actors.drivers.storage.specs import Usage
 from incus_actors.errors import MemberError
-from incus_actors.model.volumes import VolumePut, VolumesPost
+from incus_actors.model.volumes import SnapshotPut, VolumePut, VolumesPost
 from incus_actors.services.storage.volume_tools import VolumeAddress
 from incus_actors.state.queries import plans as plan_queries
 from incus_actors.tasks import spawn
@@ -186,3 +186,12 @@ async def test_no_volume_goes_back_to_more_than_its_size(machine, api, monkeypat
     assert (await api("PUT", ONE, {"restore": "s1"}))[0] == 200
     assert read(machine) == ["large"] * 3 + ["small"]
     assert machine.host.record(1).devices["root"]["size"] == str(60 << 20), "which its project counts"
+
+
+async def test_they_expire_when_it_does_unless_they_were_given_a_time_of_their_own(machine, api):
+    await api("POST", ALL, {"name": "s1", "expires_at": "2100-01-01T00:00:00Z"})
+    logs = VolumeAddress("local", "default", "custom", "logs")
+    await machine.volumes.snapshots.update(logs, "s1", SnapshotPut(expires_at="2300-01-01T00:00:00Z"))
+    assert (await api("PUT", f"{ALL}/s1", {"expires_at": "2200-01-01T00:00:00Z"}))[0] == 200
+    rows = machine.database.query("SELECT expiry_date FROM storage_volumes_snapshots ORDER BY id")
+    assert [row[0][:4] for row in rows] == ["2200", "2200", "2300"]  # root, data, logs

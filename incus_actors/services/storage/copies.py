@@ -236,7 +236,8 @@ class VolumeCopyService:
                 if problem := await self._share_backups(row, new_id) or self._overtaken(row, snapshots):
                     raise MemberError(problem, status=400)
                 backups = transactions.pass_backups(row.id, new_id)
-                await tools.commit(joined(transactions.repoint(renaming(tools.host, row, post.name), pool), backups))
+                step, stays = renaming(tools.host, row, post.name), tools.project_id(project) == row.project_id
+                await tools.commit(joined(transactions.repoint(step, pool, same_project=stays), backups))
             except OutcomeUnknownError:  # the disks may yet follow
                 raise
             except ApiError:

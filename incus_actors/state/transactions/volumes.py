@@ -113,9 +113,43 @@ def _names(source: str) -> str:
     return f"instr({source} || '/', ? || '/') = 1"
 
 
+def _in_snapshots(step: Renaming, pool: str) -> list[Statement]:
+    """Let the disks of those snapshots of instances follow that have taken the volume along (actors/storage/attached_snapshots.py).
+
+    No trigger counts changes of their options (m0006_usage.py): new rows come, with keys in capitals until the old ones have gone.
+    """
+    options, device = "instances_snapshots_devices_config", "instance_snapshot_device_id"
+    disks = (
+        "SELECT d.id FROM storage_volumes v JOIN instances i ON i.node_id = v.node_id"
+        f" AND (i.project_id = v.project_id OR i.id IN ({', '.join('?' * len(step.instance_ids))}))"
+        " JOIN instances_snapshots s ON s.instance_id = i.id"
+        " JOIN instances_snapshots_devices d ON d.instance_snapshot_id = s.id AND d.type = 2"
+        " WHERE v.id = ? AND s.creation_date IN"
+        " (SELECT creation_date FROM storage_volumes_snapshots WHERE storage_volume_id = ?)"
+    )
+    has = f"EXISTS (SELECT 1 FROM {options} c WHERE c.{device} = d.id AND c.key ="
+    old = (
+        f"FROM {options} WHERE key IN ('pool', 'source') AND {device} IN"
+        f" ({disks} AND {has} 'pool' AND c.value = ?) AND {has} 'source' AND {_names('c.value')}))"
+    )
+    ids = (*step.instance_ids, step.volume_id, step.volume_id)
+    return [
+        Statement(
+            f"INSERT INTO {options} ({device}, key, value) SELECT {device}, upper(key),"
+            f" CASE key WHEN 'pool' THEN ? ELSE ? || substr(value, length(?) + 1) END {old} ORDER BY id",
+            (pool, step.new, step.old, *ids, step.pool, step.old),
+        ),
+        Statement(f"DELETE {old}", (*ids, step.pool, step.old)),
+        Statement(
+            f"UPDATE {options} SET key = lower(key) WHERE key IN ('POOL', 'SOURCE') AND {device} IN ({disks})", ids
+        ),
+    ]
+
+
 def rename(step: Renaming) -> Transaction:
     """The new name, in rows and devices. Conflict "gone"; a taken name is a UNIQUE error."""
     statements = [Statement("UPDATE storage_volumes SET name = ? WHERE id = ?", (step.new, step.volume_id))]
+    statements += _in_snapshots(step, step.pool)
     for owner, ids in (("instance", step.instance_ids), ("profile", step.profile_ids)):
         statements += [
             Statement(
@@ -131,9 +165,9 @@ def rename(step: Renaming) -> Transaction:
     return Transaction(tuple(statements), (_here(step.volume_id, step.node_id),), (*TOPICS, "instances", "profiles"))
 
 
-def repoint(step: Renaming, pool: str) -> Transaction:
+def repoint(step: Renaming, pool: str, *, same_project: bool = True) -> Transaction:
     """Let the disks of a volume that has been copied mean the copy, in another pool perhaps."""
-    statements = []
+    statements = _in_snapshots(step, pool) if same_project else []
     for owner, ids in (("instance", step.instance_ids), ("profile", step.profile_ids)):
         device = (
             f"SELECT d.id FROM {owner}s_devices d"

@@ -7,13 +7,13 @@ import os
 from contextlib import asynccontextmanager
 
 import pytest
-from instance_kit import machines, served, until
+from instance_kit import ignore, machines, served, until
 
 from incus_actors.actors.storage.attached_snapshots import KEY
 from incus_actors.drivers.base import DriverError, RunStatus
 from incus_actors.drivers.storage.specs import Usage
 from incus_actors.errors import MemberError
-from incus_actors.model.volumes import SnapshotPut, VolumePut, VolumesPost
+from incus_actors.model.volumes import SnapshotPut, VolumePost, VolumePut, VolumesPost
 from incus_actors.services.storage.volume_tools import VolumeAddress
 from incus_actors.state.queries import plans as plan_queries
 from incus_actors.tasks import spawn
@@ -195,3 +195,15 @@ async def test_they_expire_when_it_does_unless_they_were_given_a_time_of_their_o
     assert (await api("PUT", f"{ALL}/s1", {"expires_at": "2200-01-01T00:00:00Z"}))[0] == 200
     rows = machine.database.query("SELECT expiry_date FROM storage_volumes_snapshots ORDER BY id")
     assert [row[0][:4] for row in rows] == ["2200", "2200", "2300"]  # root, data, logs
+
+
+async def test_a_volume_belongs_to_it_under_another_name_and_in_another_pool(machine, api):
+    write(machine, "old")
+    await api("POST", ALL, {"name": "s1"})
+    write(machine, "new")
+    await machine.add_pool("other")
+    data, logs = (VolumeAddress("local", "default", "custom", name) for name in ("data", "logs"))
+    await machine.volumes.life.rename(data, VolumePost(name="data2"))
+    await machine.volumes.copies.move(logs, VolumePost(name="logs2", pool="other"), ignore)
+    assert (await api("PUT", ONE, {"restore": "s1"}))[1]["err"] == ""
+    assert [file.read_text() for file in machine.volume("c1").parents[2].glob("*/custom/*2/f")] == ["old", "old"]

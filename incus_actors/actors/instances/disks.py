@@ -52,8 +52,8 @@ def is_volume(device: Mapping[str, str]) -> bool:
     return device.get("type") == "disk" and bool(device.get("pool")) and bool(device.get("source"))
 
 
-def _row(host: Host, project: str, device: Mapping[str, str]) -> VolumeRow:
-    """Return the custom volume of a device. Raises BadRequestError with Incus' reasons."""
+def _row(host: Host, project: str, device: Mapping[str, str], member_id: int = 0) -> VolumeRow:
+    """Return the custom volume of a device, on this member unless another is named. Raises BadRequestError with Incus' reasons."""
     database, pool = host.database(), device["pool"]
     try:
         pool_id = host.pool(pool).id
@@ -62,7 +62,12 @@ def _row(host: Host, project: str, device: Mapping[str, str]) -> VolumeRow:
     project_id = owner_id(database, project, "storage.volumes")
     name = device["source"].partition("/")[0]
     found = queries.volumes(
-        database, pool_id=pool_id, project_ids=[project_id], type_="custom", name=name, node_id=host.member_id()
+        database,
+        pool_id=pool_id,
+        project_ids=[project_id],
+        type_="custom",
+        name=name,
+        node_id=member_id or host.member_id(),
     )
     if not found or found[0].phase in (Phase.CREATING, Phase.DELETING):
         raise BadRequestError("Failed loading custom volume: Storage volume not found")
@@ -106,6 +111,17 @@ def check(host: Host, project: str, name: str, device: Mapping[str, str], *, of:
             _confined(host, project, device)
     except BadRequestError as error:
         raise BadRequestError(f'Failed add validation for device "{name}": {error}') from None
+
+
+def check_there(host: Host, moved: InstanceRecord) -> None:
+    """Raise the same unless an instance, as it will be after its move, can have its custom volumes on the member that it goes to."""
+    for name, device in moved.expanded_devices.items():
+        try:
+            if is_volume(device):
+                _check_content(_row(host, moved.project, device, moved.node_id), device, moved.type)
+                _inside(Path("/"), device["source"])
+        except BadRequestError as error:
+            raise BadRequestError(f'Failed add validation for device "{name}": {error}') from None
 
 
 def _check_content(row: VolumeRow, device: Mapping[str, str], of: str) -> None:

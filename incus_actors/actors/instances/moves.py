@@ -21,7 +21,7 @@ from incus_actors.actors.host import Host
 from incus_actors.actors.instances import live
 from incus_actors.actors.instances.arrivals import ARRIVALS_PATH, SEND, Arrive, Expect
 from incus_actors.actors.instances.departures import Departure, forget_moments, is_torn
-from incus_actors.actors.instances.disks import check_left_alone
+from incus_actors.actors.instances.disks import check_left_alone, check_there
 from incus_actors.actors.instances.host_stop import note_asked, timeout_of, was_asked
 from incus_actors.actors.instances.kept_backups import LeavingBackups, TakeBackups, leaving, offered
 from incus_actors.actors.instances.messages import Settle, Stop
@@ -156,6 +156,8 @@ class MovePlans:
         host, options = self._host, work.given
         assert isinstance(options, MoveOptions)
         change = self._change(host.record(record.id), options, volume.pool.name, work.details[POOL])
+        if change is None:  # a profile may have given it a volume since the new place looked; else `besides` does
+            check_there(host, replace(host.record(record.id), node_id=to.node_id))
         switch = transactions.switch(
             record.id,
             record.node_id,

@@ -14,7 +14,7 @@ from msgspec.structs import replace
 
 from incus_actors.actors.cluster.evacuation import ORIGIN
 from incus_actors.actors.host import Host, source_of
-from incus_actors.actors.instances import live, nics
+from incus_actors.actors.instances import disks, live, nics
 from incus_actors.actors.instances.arrivals import ARRIVALS_PATH, Landed
 from incus_actors.actors.instances.moves import INSTANCE, MEMBER, POOL, PROJECT, MoveOptions
 from incus_actors.actors.instances.snapshot_plans import check_idle
@@ -124,7 +124,9 @@ class InstanceMoveService:
             record.id, member_id, to_project, to_name, pool, None if change is None else post, post.instance_only
         )
         if change is not None:
-            await nics.check_change(self._host, record, self._after(database, move, change))
+            after = self._after(database, move, change)
+            disks.check_there(self._host, after)
+            await nics.check_change(self._host, record, after)
         return self._live(record, move) if post.live and live.is_possible(self._host, record) else move
 
     def _live(self, record: InstanceRecord, move: Move) -> Move:
@@ -211,6 +213,7 @@ class InstanceMoveService:
         record = host.record(move.instance_id)
         with host.database().snapshot() as database:
             after = self._after(database, move, change)
+            disks.check_there(host, after)
             subject = Subject(move.name, record.type, after.expanded_config, after.expanded_devices)
             room = _admitted(database, record, move.project, subject, change.config)
             had = project_guard.largest_disk(database, record)

@@ -1,0 +1,42 @@
+"""Moves that change an instance besides, or while it is changed: it arrives whole and able to start, or stays."""
+
+from __future__ import annotations
+
+import asyncio
+import os
+
+import pytest
+from instance_kit import served, until
+
+from incus_actors.drivers.base import RunStatus
+from incus_actors.model.volumes import VolumesPost
+from incus_actors.tasks import spawn
+
+from .moves_kit import ONE, location
+
+pytestmark = pytest.mark.skipif(os.geteuid() != 0, reason="unpacks images with owners: run as root")
+
+AWAY = f"{ONE}?target=node2"
+DISK = {"pool": "local", "source": "v1", "path": "/v1"}
+
+
+async def test_it_gets_no_volume_on_the_way_that_is_not_where_it_goes(pair):
+    first, second = pair
+    await first.create(start=True)
+    await first.volumes.life.create("local", "default", VolumesPost(name="v1"))
+    post = {"migration": True, "devices": {"v1": {"type": "disk", **DISK}}}
+    missing = 'Failed add validation for device "v1": Failed loading custom volume: Storage volume not found'
+    async with served(first) as api:
+        assert (await api("POST", AWAY, post))[1] == missing
+        stopping = first.driver.hold["stop"] = asyncio.Event()
+        moving = spawn(api("POST", AWAY, {"migration": True}), name="move")
+        await until(lambda: "stop c1" in first.driver.calls)
+        await first.execute("INSERT INTO profiles_devices (id, profile_id, name, type) VALUES (9, 1, 'v1', 2)")
+        sql = "INSERT INTO profiles_devices_config (profile_device_id, key, value) VALUES (9, ?, ?)"
+        for option in DISK.items():
+            await first.execute(sql, *option)
+        stopping.set()
+        assert (await moving)[1]["err"] == missing
+        assert (location(first), first.driver.running) == (1, {"c1": RunStatus.RUNNING})
+        await second.volumes.life.create("local", "default", VolumesPost(name="v1"))
+        assert (await api("POST", AWAY, post))[0] == 200

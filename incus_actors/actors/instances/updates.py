@@ -78,7 +78,7 @@ class Updates:
         change, keys = await nics.with_volatile_change(self._host, self._system(), before, message.change, whole)
         expanded = {**message.config, **keys}
         after = replace(before, config=dict(change.config), expanded_config=expanded, expanded_devices=devices)
-        await self._check_config(before, after)
+        await check_honoured(self._host, before, after)
         if before.stateful:
             check_state_kept(before.name, before.expanded_devices, devices)
         free = await nics.check_change(self._host, before, after)
@@ -171,22 +171,6 @@ class Updates:
         """Whether its volume is on its way to another place, with the size that it had."""
         plan = plans.about(self._host.database(), "instance", record.id)
         return plan is not None and plan.kind == "instance.move" and plan.step != "start" and not plan.undoing
-
-    async def _check_config(self, before: InstanceRecord, after: InstanceRecord) -> None:
-        """Raise BadRequestError "Invalid config: …" for new values that this machine can't honour."""
-        old, new = before.expanded_config, after.expanded_config
-        changed = {key: value for key, value in new.items() if old.get(key) != value}
-        for group in _TOGETHER:
-            if any(key.startswith(group) and old.get(key) != new.get(key) for key in old.keys() | new.keys()):
-                changed.update({key: value for key, value in new.items() if key.startswith(group)})
-        spec = replace(self._host.status_spec(after), config=changed, devices={})
-        try:
-            self._host.driver.validate(spec)
-            await self._host.driver.check(spec)
-            if "raw.idmap" in changed:
-                idmaps.map_of(new)
-        except BadRequestError as error:
-            raise BadRequestError(f"Invalid config: {error}") from None
 
     async def _note_nics(self, record: InstanceRecord, *, running: bool = True) -> None:
         network = (await self._host.driver.state(self._host.status_spec(record))).network if running else None
@@ -291,6 +275,23 @@ class Updates:
             raise DriverError("The instance is being refreshed")
         async with self._host.driver.paused(self._host.status_spec(record)):
             await work()
+
+
+async def check_honoured(host: Host, before: InstanceRecord, after: InstanceRecord) -> None:
+    """Raise BadRequestError "Invalid config: …" for new values that this machine can't honour."""
+    old, new = before.expanded_config, after.expanded_config
+    changed = {key: value for key, value in new.items() if old.get(key) != value}
+    for group in _TOGETHER:
+        if any(key.startswith(group) and old.get(key) != new.get(key) for key in old.keys() | new.keys()):
+            changed.update({key: value for key, value in new.items() if key.startswith(group)})
+    spec = replace(host.status_spec(after), config=changed, devices={})
+    try:
+        host.driver.validate(spec)
+        await host.driver.check(spec)
+        if "raw.idmap" in changed:
+            idmaps.map_of(new)
+    except BadRequestError as error:
+        raise BadRequestError(f"Invalid config: {error}") from None
 
 
 def _root_size(record: InstanceRecord) -> str:

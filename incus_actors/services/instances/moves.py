@@ -18,6 +18,7 @@ from incus_actors.actors.instances import disks, live, nics
 from incus_actors.actors.instances.arrivals import ARRIVALS_PATH, Landed
 from incus_actors.actors.instances.moves import INSTANCE, MEMBER, POOL, PROJECT, MoveOptions
 from incus_actors.actors.instances.snapshot_plans import check_idle
+from incus_actors.actors.instances.updates import check_honoured
 from incus_actors.actors.plans.plans import Plans
 from incus_actors.actors.runtime.ref import AskError
 from incus_actors.actors.runtime.system import ActorSystem
@@ -125,6 +126,7 @@ class InstanceMoveService:
         )
         if change is not None:
             after = self._after(database, move, change)
+            await check_honoured(self._host, record, replace(record, expanded_config=after.expanded_config))
             disks.check_there(self._host, after)
             await nics.check_change(self._host, record, after)
         return self._live(record, move) if post.live and live.is_possible(self._host, record) else move
@@ -152,6 +154,8 @@ class InstanceMoveService:
             return None
         database = self._host.database()
         names = list(record.profiles) if post.profiles is None else post.profiles
+        if len(set(names)) < len(names):
+            raise BadRequestError("Duplicate profile found in request")
         ids = queries.profile_ids(database, project, set(names))
         for profile in names:
             if profile not in ids:

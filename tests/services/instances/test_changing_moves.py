@@ -9,6 +9,7 @@ import pytest
 from instance_kit import served, until
 
 from incus_actors.drivers.base import RunStatus
+from incus_actors.errors import BadRequestError
 from incus_actors.model.volumes import VolumesPost
 from incus_actors.tasks import spawn
 
@@ -40,3 +41,19 @@ async def test_it_gets_no_volume_on_the_way_that_is_not_where_it_goes(pair):
         assert (location(first), first.driver.running) == (1, {"c1": RunStatus.RUNNING})
         await second.volumes.life.create("local", "default", VolumesPost(name="v1"))
         assert (await api("POST", AWAY, post))[0] == 200
+
+
+async def test_what_an_update_refuses_is_refused_before_it_stops(pair, monkeypatch):
+    first, _ = pair
+    await first.create(start=True)
+
+    def validate(spec):
+        if "limits.cpu" in spec.config:
+            raise BadRequestError("not with this driver")
+
+    monkeypatch.setattr(first.driver, "validate", validate)
+    async with served(first) as api:
+        for wrong in ({"config": {"limits.cpu": "3"}}, {"profiles": ["default", "default"]}):
+            refusal = (await api("PATCH", ONE, wrong))[1]
+            assert await api("POST", AWAY, {"migration": True, **wrong}) == (400, refusal)
+    assert "stop c1" not in first.driver.calls

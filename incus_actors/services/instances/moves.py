@@ -119,7 +119,7 @@ class InstanceMoveService:
         pool = self._host.volume_of(record).pool.name
         if post.pool == pool and not target and to_project == record.project:
             raise BadRequestError("Requested storage pool is the same as current pool")
-        pool = post.pool or pool
+        pool = post.pool or next(iter(rules.root_pools(post.devices or {})), "") or pool
         change = self._change(record, post, to_project, pool)
         move = Move(
             record.id, member_id, to_project, to_name, pool, None if change is None else post, post.instance_only

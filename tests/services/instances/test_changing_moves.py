@@ -57,3 +57,15 @@ async def test_what_an_update_refuses_is_refused_before_it_stops(pair, monkeypat
             refusal = (await api("PATCH", ONE, wrong))[1]
             assert await api("POST", AWAY, {"migration": True, **wrong}) == (400, refusal)
     assert "stop c1" not in first.driver.calls
+
+
+async def test_it_goes_to_the_pool_that_its_new_root_disk_names(pair):
+    first, second = pair
+    for machine in pair:
+        await machine.add_pool("other")
+    await first.create()
+    devices = {"root": {"type": "disk", "path": "/", "pool": "other"}}
+    async with served(first) as api:
+        assert (await api("POST", AWAY, {"migration": True, "devices": devices}))[0] == 200
+    assert second.instances.life.record("default", "c1").devices == devices
+    assert (second.server.directory / "storage-pools/other/containers/c1").exists()

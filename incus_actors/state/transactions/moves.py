@@ -18,6 +18,8 @@ from incus_actors.state.transactions.rows import new_id
 
 TOPICS = ("instances", "volumes", "storage")
 ARRIVAL = "arrival"  #: the conflict of a new volume that is gone: its member has died, or given up
+#: The keys that users can give a root volume.
+_GIVEN = "FROM storage_volumes_config WHERE storage_volume_id = ? AND (key LIKE 'user.%' OR key LIKE 'snapshots.%')"
 
 
 class Destination(Struct, frozen=True):
@@ -121,7 +123,18 @@ def _rows_of_files(instance_id: int, old_volume_id: int, to: Destination) -> tup
             " ORDER BY id",
             (to.volume_id, instance_id),
         ),
+        Statement(
+            "UPDATE storage_volumes SET description = (SELECT description FROM storage_volumes WHERE id = ?) WHERE id = ?",
+            (old_volume_id, to.volume_id),
+        ),
+        Statement(
+            "INSERT INTO storage_volumes_config (storage_volume_id, key, value)"
+            f" SELECT ?, key, value {_GIVEN} ORDER BY key",
+            (to.volume_id, old_volume_id),
+        ),
         # What is left there is only to be removed: its words would count twice until then.
+        Statement(f"DELETE {_GIVEN}", (old_volume_id,)),
+        Statement("UPDATE storage_volumes SET description = '' WHERE id = ?", (old_volume_id,)),
         Statement(
             "UPDATE storage_volumes_snapshots SET description = '' WHERE storage_volume_id = ?", (old_volume_id,)
         ),

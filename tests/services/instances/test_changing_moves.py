@@ -10,7 +10,8 @@ from instance_kit import served, until
 
 from incus_actors.drivers.base import RunStatus
 from incus_actors.errors import BadRequestError
-from incus_actors.model.volumes import VolumesPost
+from incus_actors.model.volumes import VolumePut, VolumesPost
+from incus_actors.services.storage.volume_tools import VolumeAddress
 from incus_actors.tasks import spawn
 
 from .moves_kit import ONE, location
@@ -69,3 +70,14 @@ async def test_it_goes_to_the_pool_that_its_new_root_disk_names(pair):
         assert (await api("POST", AWAY, {"migration": True, "devices": devices}))[0] == 200
     assert second.instances.life.record("default", "c1").devices == devices
     assert (second.server.directory / "storage-pools/other/containers/c1").exists()
+
+
+async def test_what_was_said_of_its_root_volume_goes_along(pair):
+    first, second = pair
+    await first.create()
+    root = VolumeAddress("local", "default", "container", "c1")
+    await first.volumes.life.update(root, VolumePut(description="mine", config={"user.color": "red"}))
+    async with served(first) as api:
+        assert (await api("POST", AWAY, {"migration": True}))[0] == 200
+    found = second.volumes.life.get(root)
+    assert (found.location, found.description, found.config) == ("node2", "mine", {"user.color": "red"})

@@ -216,7 +216,7 @@ def _idmap_allowed(project: Config, line: str) -> bool:
 
 def _range(text: str) -> tuple[int, int] | None:
     first, dash, last = text.strip().partition("-")
-    if not first.isdecimal() or (dash and not last.isdecimal()):
+    if len(first + last) > 99 or not first.isdecimal() or (dash and not last.isdecimal()):
         return None
     return int(first), int(last) if dash else int(first)
 
@@ -276,7 +276,10 @@ def _route_problem(project: Config, network: str, device: Mapping[str, str]) -> 
     if device.get("nictype") == "routed":  # the host sends to its addresses, too, and answers for them
         routed += [f"ipv{version}.{key}" for version in (4, 6) for key in ("address", "host_address")]
     for route in (route for key in routed for route in items(device.get(key))):
-        wanted = parse_network(route)
+        try:
+            wanted = parse_network(route)
+        except ValueError:
+            return f'Route "{route}" is no subnet'
         if not any(wanted.version == subnet.version and wanted.subnet_of(subnet) for subnet in own):  # type: ignore[arg-type]
             return f'Route "{route}" is outside of the subnets of the project (restricted.networks.subnets)'
     return ""

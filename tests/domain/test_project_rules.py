@@ -271,3 +271,13 @@ def test_no_configuration_is_too_large_to_be_changed():
     half = {"user.x": "ä" * (Limits().body_bytes // 4)}
     with pytest.raises(MemberError, match="too large"):
         rules.check_restrictions("p", {"restricted": "true"}, Subject("c1", "container", half, ROOT))
+
+
+@pytest.mark.parametrize(
+    "subject",
+    [one(raw__idmap=f"both {'1' * 5000} 1"), one(devices={"e": {"type": "nic", "network": "n", "ipv4.routes": "zz"}})],
+)
+def test_what_cannot_be_read_is_not_allowed(subject):
+    """A new instance is held against its project before its values are looked at."""
+    with pytest.raises(MemberError):
+        rules.check_restrictions("p", {"restricted": "true"}, subject)

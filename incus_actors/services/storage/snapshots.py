@@ -297,7 +297,7 @@ def normal_time(text: str) -> str:
         raise BadRequestError(f'parsing time "{text}" as "2006-01-02T15:04:05Z07:00": cannot parse "{text}" as "2006"')
     try:
         moment = datetime.fromisoformat(f"{found[1]}{(found[2] or '.0')[:7]}{found[3].replace('Z', '+00:00')}")
-        return rfc3339(moment)
+        return ZERO_TIME if moment == datetime.min.replace(tzinfo=UTC) else rfc3339(moment)
     except (ValueError, OverflowError) as error:
         raise BadRequestError(f'parsing time "{text}": {error}') from None
 

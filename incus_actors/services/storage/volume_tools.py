@@ -322,4 +322,4 @@ class VolumeTools:
 
 def rfc3339(moment: datetime) -> str:
     """Return a time as rows have it."""
-    return moment.astimezone(UTC).strftime("%Y-%m-%dT%H:%M:%S.%fZ")
+    return moment.astimezone(UTC).isoformat(timespec="microseconds").replace("+00:00", "Z")

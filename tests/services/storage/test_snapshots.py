@@ -258,3 +258,9 @@ def test_a_time_beyond_the_calendar_is_refused(text: str) -> None:
 def test_a_pattern_has_one_number():
     with pytest.raises(BadRequestError, match="only once"):
         rules.next_name("x-%d-%d", [], NOW)
+
+
+def test_the_zero_time_means_never_however_it_is_written_and_years_have_four_digits():
+    for text in ("0001-01-01T00:00:00+00:00", "0001-01-01T00:00:00.000Z"):
+        assert normal_time(text) == "0001-01-01T00:00:00Z"
+    assert normal_time("0999-01-01T00:00:00Z") == "0999-01-01T00:00:00.000000Z"

@@ -266,8 +266,8 @@ def time(part: Mapping[str, Any], key: str) -> str:
     found = text(part, key).replace(" ", "T", 1)  # both are YAML
     if found.startswith(ZERO_TIME.removesuffix("Z")):
         return ZERO_TIME
-    normal_time(found)
-    return found
+    in_utc = normal_time(found)
+    return in_utc if key == "expires_at" and not found.endswith("Z") else found  # the schedule compares texts
 
 
 def strings(found: Any) -> dict[str, str]:

@@ -12,6 +12,7 @@ from incus_actors.drivers.base import DriverError
 from incus_actors.drivers.storage.specs import PoolSpec, VolumeSpec
 from incus_actors.errors import BadRequestError, ConflictError, MemberError, NotFoundError, PreconditionFailedError
 from incus_actors.model.volumes import SnapshotPut, SnapshotsPost, VolumePut, VolumesPost
+from incus_actors.services.storage import backup_index
 from incus_actors.services.storage import snapshots as rules
 from incus_actors.services.storage.snapshots import normal_time
 from incus_actors.services.storage.volume_tools import VolumeAddress
@@ -264,3 +265,9 @@ def test_the_zero_time_means_never_however_it_is_written_and_years_have_four_dig
     for text in ("0001-01-01T00:00:00+00:00", "0001-01-01T00:00:00.000Z"):
         assert normal_time(text) == "0001-01-01T00:00:00Z"
     assert normal_time("0999-01-01T00:00:00Z") == "0999-01-01T00:00:00.000000Z"
+
+
+def test_an_expiry_from_another_time_zone_is_kept_in_utc():
+    """The schedule compares texts."""
+    index = b'{snapshots: [s], config: {volume_snapshots: [{name: s, expires_at: "2030-01-01T10:00:00-08:00"}]}}'
+    assert backup_index.load_index(index).snapshots[0].expires_at == "2030-01-01T18:00:00.000000Z"

@@ -39,7 +39,7 @@ from incus_actors.errors import (
 from incus_actors.model import config_keys
 from incus_actors.model.caller import Caller, check_may_use
 from incus_actors.model.phases import Phase
-from incus_actors.model.transaction import NOTHING, Outcome, joined
+from incus_actors.model.transaction import NOTHING, Outcome, Transaction, joined
 from incus_actors.model.volumes import Volume, VolumePost, VolumePut, VolumesPost, VolumeState
 from incus_actors.model.volumes import VolumeUsage as ShownUsage
 from incus_actors.services.projects import guard as project_guard
@@ -252,15 +252,18 @@ class VolumeService:
             row = self._tools.find_here(address)
             if expect is not None:
                 expect(editable(_shown(row, Uses())))
-            if put.restore:
+            if put.restore and put.config is None:
                 await self._restore(row, put.restore)
-                if put.config is None:
-                    return row
+                return row
             given = config_keys.without_empty(put.config)
             config = config_keys.merged(row.config, (put.config or {}).items()) if patch else given
             keep = patch and put.description is None
             description = row.description if keep else put.description or ""
-            await self._change(row, description, config, [key for key in put.config or {} if key not in config])
+            unset = [key for key in put.config or {} if key not in config]
+            if put.restore:
+                self._checked(row, config, unset)  # while it still has its files
+                await self._restore(row, put.restore)
+            await self._change(row, description, config, self._checked(row, config, unset))
             return row
 
         # Who loses gives the volume its old size again, which must not be after another one's change.
@@ -271,7 +274,8 @@ class VolumeService:
         if not put.restore or put.config is not None:
             self._tools.lifecycle("storage-volume-updated", changed, caller)
 
-    async def _change(self, row: VolumeRow, description: str, config: dict[str, str], unset: list[str]) -> None:
+    def _checked(self, row: VolumeRow, config: dict[str, str], unset: list[str]) -> Transaction:
+        """Return what must be in the transaction that gives a volume this config. Raises MemberError."""
         tools = self._tools
         if row.type == "custom":
             named = {**config, **dict.fromkeys(unset, "")}  # also what is to be unset must be a key
@@ -283,10 +287,12 @@ class VolumeService:
                 raise MemberError("Cannot modify shifting with running instances using the volume")
             counted = volume_subject(row.name, row.pool, config.get("size", ""))
             project_guard.check_size(tools.host.database(), row.project, VOLUME, row.name, config)
-            room = project_guard.check_volume(tools.host.database(), row.project, counted, changed=row.id)
-        else:
-            room = NOTHING
-            check_instance_volume(row, {**config, **dict.fromkeys(unset, "")})
+            return project_guard.check_volume(tools.host.database(), row.project, counted, changed=row.id)
+        check_instance_volume(row, {**config, **dict.fromkeys(unset, "")})
+        return NOTHING
+
+    async def _change(self, row: VolumeRow, description: str, config: dict[str, str], room: Transaction) -> None:
+        tools = self._tools
         old = tools.spec(row)
         new = replace(old, config=config)
         resized = row.type == "custom" and config.get("size", "") != row.config.get("size", "")

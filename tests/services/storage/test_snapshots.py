@@ -271,3 +271,14 @@ def test_an_expiry_from_another_time_zone_is_kept_in_utc():
     """The schedule compares texts."""
     index = b'{snapshots: [s], config: {volume_snapshots: [{name: s, expires_at: "2030-01-01T10:00:00-08:00"}]}}'
     assert backup_index.load_index(index).snapshots[0].expires_at == "2030-01-01T18:00:00.000000Z"
+
+
+async def test_a_restore_with_a_configuration_that_is_refused_restores_nothing(tmp_path):
+    async with machines(tmp_path) as (one,):
+        await one.volumes.life.create("local", "default", VolumesPost(name="v1"))
+        await one.volumes.snapshots.create(V1, SnapshotsPost(name="s1"))
+        later = one.server.directory / "storage-pools/local/custom/default_v1/later"
+        later.touch()
+        with pytest.raises(MemberError, match="Invalid option"):
+            await one.volumes.life.update(V1, VolumePut(restore="s1", config={"unknown": "1"}))
+        assert later.exists()

@@ -11,6 +11,8 @@ from typing import Final
 
 from cronsim import CronSim, CronSimError
 
+from incus_actors.model.config_values import SCHEDULE_CHARACTERS_MAX
+
 ALIASES: Final = {
     "@hourly": "0 * * * *",
     "@daily": "0 0 * * *",
@@ -20,7 +22,6 @@ ALIASES: Final = {
     "@annually": "0 0 1 1 *",
     "@yearly": "0 0 1 1 *",
 }
-CHARACTERS_MAX: Final = 1000  #: each is looked at every minute, for every instance
 STARTUP: Final = "@startup"
 
 
@@ -38,7 +39,7 @@ def due(schedule: str, moment: datetime) -> bool:
 
 
 def _expressions(schedule: str) -> list[str]:
-    if len(schedule) > CHARACTERS_MAX:
+    if len(schedule) > SCHEDULE_CHARACTERS_MAX:
         raise ValueError("Invalid schedule: too long")
     words = [word.strip() for word in schedule.split(",")]
     if words and all(word.startswith("@") for word in words):

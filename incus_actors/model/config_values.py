@@ -10,6 +10,7 @@ import ipaddress
 import itertools
 import re
 from collections.abc import Callable, Mapping
+from datetime import UTC, datetime
 from typing import Final
 
 from incus_actors.model import architectures, network_values
@@ -19,6 +20,7 @@ Rule = Callable[[str, str], None]
 TRUE_WORDS: Final = frozenset({"true", "1", "yes", "on"})
 FALSE_WORDS: Final = frozenset({"false", "0", "no", "off"})
 
+SCHEDULE_CHARACTERS_MAX: Final = 1000  #: each is looked at every minute, for every instance
 YAML_PARTS_MAX: Final = 2000  #: of a value: nobody else is answered while it is looked at
 
 _INTEGER = re.compile(r"[+-]?[0-9]{1,99}\Z")
@@ -295,12 +297,22 @@ def _uuid(value: str, _: str) -> None:
 
 
 def _schedule(value: str, _: str) -> None:
-    if len(value.split(" ")) != 5 and any(w.strip() not in _SCHEDULE_ALIASES for w in value.split(",")):
+    from cronsim import CronSim, CronSimError  # few set this key
+
+    if len(value) > SCHEDULE_CHARACTERS_MAX:
+        raise ValueError(f"Error parsing schedule: more than {SCHEDULE_CHARACTERS_MAX} characters")
+    if all(word.strip() in _SCHEDULE_ALIASES for word in value.split(",")):
+        return
+    if len(value.split(" ")) != 5 or len(value.split()) != 5:
         raise ValueError("Schedule must be of the form: <minute> <hour> <day-of-month> <month> <day-of-week>")
-    for field, most in zip(value.split(" "), (59, 23, 31, 12, 6), strict=False):
+    for place, (field, most) in enumerate(zip(value.split(), (59, 23, 31, 12, 6), strict=True)):
         for number in re.findall(r"(?<!/)\b[0-9]+", field):
             if int(number) > most:
                 raise ValueError(f"Error parsing schedule: end of range ({number}) above maximum ({most}): {field}")
+        try:  # each by itself: the 31st of February is a way to say never
+            CronSim("* " * place + field.replace("?", "*") + " *" * (4 - place), datetime.fromtimestamp(0, UTC))
+        except (CronSimError, ValueError) as error:
+            raise ValueError(f"Error parsing schedule: {error}: {field}") from None
 
 
 def _yaml_map(value: str, _: str) -> None:

@@ -7,6 +7,8 @@ from datetime import UTC, datetime
 import pytest
 
 from incus_actors.domain import schedules
+from incus_actors.domain.instance_config import check_config
+from incus_actors.errors import BadRequestError
 
 SUNDAY = datetime(2026, 3, 1, 0, 0, tzinfo=UTC)  # a first of the month, too
 
@@ -54,3 +56,18 @@ def test_startup():
 )
 def test_what_cannot_be_read_is_never_due(schedule):
     assert not any(schedules.due(schedule, SUNDAY.replace(minute=minute)) for minute in range(60))
+
+
+def test_what_cannot_be_read_is_not_accepted():
+    for schedule in (
+        "a b c d e",
+        "0 0 0 * *",
+        "*/0 * * * *",
+        "0 22-4 * * *",
+        "@daily, * * * *",
+        "@daily," * 200 + "@daily",
+    ):
+        with pytest.raises(BadRequestError, match="Error parsing schedule"):
+            check_config({"snapshots.schedule": schedule})
+    for schedule in ("*/5 1-3 ? jan-mar mon,wed", "0 0 31 2 *", "@hourly, @daily, @weekly, @monthly, @startup"):
+        check_config({"snapshots.schedule": schedule})

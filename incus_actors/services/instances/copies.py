@@ -20,7 +20,6 @@ from incus_actors.drivers.storage.pool_threads import on_pool
 from incus_actors.drivers.storage.specs import VolumeSpec
 from incus_actors.drivers.storage.volume_frames import Unpacking
 from incus_actors.drivers.templates import mark
-from incus_actors.errors import MemberError
 from incus_actors.model.architectures import number_of
 from incus_actors.model.caller import Caller
 from incus_actors.model.transaction import Transaction, guards_of
@@ -28,7 +27,7 @@ from incus_actors.services.instances.create import CheckedRequest, InstanceCreat
 from incus_actors.services.instances.origins import Origin
 from incus_actors.services.instances.sources import CopySource, find_source
 from incus_actors.services.progress import Report, counter
-from incus_actors.services.storage.streams import StreamRequest, VolumeFetcher, VolumeSender
+from incus_actors.services.storage.streams import StreamRequest, VolumeFetcher, VolumeSender, check_snapshots
 from incus_actors.state.queries import plans as plan_queries
 from incus_actors.state.queries.instance_snapshots import InstanceSnapshotRow
 from incus_actors.state.queries.instances import InstanceRecord
@@ -104,10 +103,8 @@ class InstanceCopyService:
         async with opened as chunks:
             stream = Unpacking(chunks, counter(volume.name, report))
             head = await stream.head()
+            check_snapshots(head, names)
             await storage.ask(ReceiveVolume(volume, head.form, stream.parts()), deadline_s=WORK_S)
-        missing = set(names) - set(head.items)
-        if missing:
-            raise MemberError(f"Snapshots have gone while the instance was copied: {', '.join(sorted(missing))}")
 
 
 def taken_over(

@@ -25,7 +25,7 @@ from incus_actors.model.transaction import joined
 from incus_actors.model.volumes import VolumePost, VolumeSource, VolumesPost
 from incus_actors.services.progress import Report, counter
 from incus_actors.services.storage.refresh import VolumeRefreshService, without_older
-from incus_actors.services.storage.streams import StreamRequest, VolumeFetcher, VolumeSender
+from incus_actors.services.storage.streams import StreamRequest, VolumeFetcher, VolumeSender, check_snapshots
 from incus_actors.services.storage.volume_tools import VolumeAddress, VolumeTools
 from incus_actors.services.storage.volumes import VolumeService
 from incus_actors.state.queries import volumes as queries
@@ -191,11 +191,14 @@ class VolumeCopyService:
         )
         opened = self._sender.local(request) if here else self._fetch(source.node_id or 0, request)
         async with opened as chunks:
-            await self._take(row, chunks, report)
+            await self._take(row, names, chunks, report)
 
-    async def _take(self, row: VolumeRow, chunks: AsyncIterator[bytes], report: Report) -> None:
+    async def _take(
+        self, row: VolumeRow, snapshots: Sequence[str], chunks: AsyncIterator[bytes], report: Report
+    ) -> None:
         stream = Unpacking(chunks, counter(row.name, report))
         head = await stream.head()
+        check_snapshots(head, snapshots)
         await self._tools.ask(ReceiveVolume(self._tools.spec(row), head.form, stream.parts()))
 
     # --- moving ---------------------------------------------------------------------------------------------

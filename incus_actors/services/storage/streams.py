@@ -7,7 +7,7 @@ the same member, and by the gateway for another member.
 from __future__ import annotations
 
 import asyncio
-from collections.abc import AsyncGenerator, AsyncIterator
+from collections.abc import AsyncGenerator, AsyncIterator, Iterable
 from contextlib import AbstractAsyncContextManager, aclosing, asynccontextmanager
 from typing import Protocol
 
@@ -17,7 +17,7 @@ from incus_actors.actors.instances.disks import read_later, snapshot_ids, still
 from incus_actors.drivers.rsync import Wire
 from incus_actors.drivers.storage.base import RAW, TAR, choose_form
 from incus_actors.drivers.storage.volume_frames import Head, lent, pack
-from incus_actors.errors import NotFoundError
+from incus_actors.errors import MemberError, NotFoundError
 from incus_actors.model.config_values import parse_size
 from incus_actors.services.storage.volume_tools import NOT_FOUND, VolumeTools
 from incus_actors.state.queries import volumes as queries
@@ -101,6 +101,14 @@ class VolumeSender:
         """Yield the stream for a pool of this member."""
         async with lent(self.open(request)) as chunks:
             yield chunks
+
+
+def check_snapshots(head: Head, expected: Iterable[str]) -> None:
+    """Raise MemberError unless a stream brings just the snapshots that a copy has rows for: its sender has looked later."""
+    if others := set(head.items) ^ {*expected, ""}:
+        raise MemberError(
+            f"Snapshots have come or gone as the copy began: {', '.join(sorted(others))}", remedy="try again"
+        )
 
 
 async def slowed(chunks: AsyncGenerator[bytes, None], bytes_per_s: int) -> AsyncGenerator[bytes, None]:

@@ -380,3 +380,14 @@ async def test_snapshots_may_say_more_than_one_entry_of_the_log_takes(machine):
     await machine.execute("UPDATE projects_usage SET room = NULL")
     await cases.copies.refresh("local", "default", post, ignore)
     assert cases.snapshots.names(at("refused")) == ["s", "t", "u"]
+
+
+@pytest.mark.parametrize("comes", [True, False])
+async def test_a_copy_fails_if_a_snapshot_comes_or_goes_just_as_it_begins(machine, monkeypatch, comes):
+    async def meanwhile(_volume):
+        snapshots = machine.volumes.snapshots
+        await (snapshots.create(at("v1"), SnapshotsPost(name="s3")) if comes else snapshots.delete(at("v1"), "s1"))
+
+    monkeypatch.setattr(type(machine.host), "check_new", staticmethod(meanwhile))
+    with pytest.raises(MemberError, match="Snapshots have come or gone"):
+        await copy(machine)

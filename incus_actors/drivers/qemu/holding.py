@@ -160,6 +160,7 @@ class Holding(ABC):
         if running is not None and not running.frozen:
             volume = held.read_text()
             if volume:
+                await self._hypervisor.with_domain(spec.disk_name, memory.end_transfer)
                 await on_pool(memory.forget, Path(volume))  # gigabytes, and a sync
             await self._hypervisor.with_domain(spec.disk_name, resume)
             running.socket_wanted.set()

@@ -7,6 +7,7 @@ They may have come with a backup from a stranger: QEMU, who reads the first, is 
 
 from __future__ import annotations
 
+import contextlib
 import os
 import stat
 import struct
@@ -16,13 +17,18 @@ from typing import TYPE_CHECKING, Any, Final
 
 import msgspec
 
+from incus_actors import lazy
 from incus_actors.drivers import commands
 from incus_actors.drivers.base import DriverError, InstanceSpec
+from incus_actors.drivers.processes import memory_total_bytes
 from incus_actors.drivers.qemu.layout import Layout, layout_of
 from incus_actors.drivers.qemu.monitor import ask
 from incus_actors.drivers.qemu.tree import read
 from incus_actors.drivers.storage.pool_threads import on_pool, open_on_pool
 from incus_actors.security.certificates import written_anew
+
+with lazy.imports():
+    from incus_actors.drivers.qemu.domain import memory_mib
 
 if TYPE_CHECKING:
     from incus_actors.drivers.qemu.hypervisor import Hypervisor
@@ -138,7 +144,11 @@ def open_saved(volume: Path) -> tuple[Remembered, int] | None:
 
 async def save(hypervisor: Hypervisor, spec: InstanceSpec, keys: Path) -> None:
     """Write the memory of a machine that stands still into its volume; return when the disk has it. Raises DriverError."""
-    known = msgspec.json.encode(await remembered(hypervisor, spec, keys))
+    found = await remembered(hypervisor, spec, keys)
+    if (began_mib := found.layout.memory_kib >> 10) != memory_mib(spec.config, memory_total_bytes()):
+        text = f"It was started with limits.memory={began_mib}MiB, and could not go on from its state with another"
+        raise DriverError(text, remedy="set that again, or restart it first")
+    known = msgspec.json.encode(found)
     if len(known) > KNOWN_BYTES_MAX:
         raise DriverError("It has too many devices to be stopped with its memory")
     try:
@@ -178,6 +188,15 @@ async def transfer(hypervisor: Hypervisor, name: str, command: str, file: int) -
             ask(domain, "blockdev-del", {"node-name": _NAME})
 
     await hypervisor.call(work, timeout_s=TRANSFER_S)
+
+
+def end_transfer(domain: Any) -> None:
+    """Have QEMU let go of the file of a transfer that a killed daemon has left, if there is one: no other could begin. Called in a thread."""
+    if any(job["id"] == _NAME for job in ask(domain, "query-jobs")):
+        with contextlib.suppress(DriverError):  # nobody wants what has come of it
+            _wait(domain)
+    if any(node["node-name"] == _NAME for node in ask(domain, "query-named-block-nodes", {"flat": True})):
+        ask(domain, "blockdev-del", {"node-name": _NAME})
 
 
 def _wait(domain: Any) -> None:

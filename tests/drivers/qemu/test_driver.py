@@ -14,10 +14,11 @@ from pathlib import Path
 import pytest
 from msgspec.structs import replace
 
-from incus_actors.drivers.base import ExecRequest, InstanceSpec, RunStatus
+from incus_actors.drivers.base import DriverError, ExecRequest, InstanceSpec, RunStatus
 from incus_actors.drivers.lxc.config import host_interface
 from incus_actors.drivers.qemu.driver import QemuDriver
 from incus_actors.drivers.qemu.memory import FILE
+from incus_actors.drivers.qemu.monitor import ask
 from incus_actors.errors import BadRequestError
 from incus_actors.testing.images.tiny_machine import tiny_machine
 
@@ -121,8 +122,12 @@ async def test_a_machine_has_what_it_was_given_and_hears_its_power_button(driver
 
     # it is stopped with its memory, and goes on with that: once, and with its devices where they are
     await said(driver, spec, "echo here >/tmp/x")  # no disk has it
+    with pytest.raises(DriverError, match="It was started with"):  # it could never go on
+        await driver.save(replace(spec, config={**spec.config, "limits.memory": "99MiB"}))
     async with driver.remembered(spec):  # for a snapshot
         assert (spec.volume_dir / FILE).exists()
+        left = {"driver": "null-co", "node-name": "memory"}  # as by a daemon that is killed now
+        await driver._hypervisor.with_domain(spec.disk_name, lambda domain: ask(domain, "blockdev-add", left))
     assert not (spec.volume_dir / FILE).exists()
     assert await said(driver, spec, "cat /tmp/x") == "here\n"
     await driver.save(spec)

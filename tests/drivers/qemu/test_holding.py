@@ -59,6 +59,7 @@ async def test_a_snapshot_with_its_memory_lets_nobody_go_on_whose_disk_is_read(
         (tmp_path / memory.FILE).touch()
 
     monkeypatch.setattr(memory, "save", save)
+    monkeypatch.setattr(memory, "end_transfer", lambda _domain: None)
     monkeypatch.setattr(memory, "forget", lambda _volume: forgotten.append(threading.current_thread()))
     monkeypatch.setattr(vsock, "unplug", lambda _domain: None)
     async with machine.still(spec):

@@ -264,6 +264,11 @@ class QemuDriver(Migrating, ExitWatches[RunningMachine]):
             await hotplug.resize(self._hypervisor, spec)
             running.spec = spec
 
+    async def unfreeze(self, spec: InstanceSpec) -> None:
+        """See Holding. Disks that have come and gone meanwhile give their room back."""
+        await super().unfreeze(spec)
+        await self._hypervisor.with_domain(spec.disk_name, hotplug.close_unused)
+
     async def update_devices(self, spec: InstanceSpec) -> None:
         """Plug disks and nics in and out of a running machine. Raises DriverError."""
         running = self._find(spec)

@@ -15,6 +15,7 @@ from collections.abc import Mapping
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Final
 
+from incus_actors.domain.disk_devices import DRIVES
 from incus_actors.drivers import processes
 from incus_actors.drivers.base import DriverError, InstanceSpec
 from incus_actors.drivers.lxc import device_notes, nat, nics
@@ -23,6 +24,7 @@ from incus_actors.drivers.qemu.disks import disk_alone, is_directory, serial, sp
 from incus_actors.drivers.qemu.domain import free_port, interface, memory_mib, processors
 from incus_actors.drivers.qemu.hypervisor import Hypervisor
 from incus_actors.drivers.qemu.layout import layout_of
+from incus_actors.drivers.qemu.monitor import ask
 from incus_actors.drivers.qemu.tree import read, written
 from incus_actors.drivers.storage.raw_stream import open_disk
 from incus_actors.errors import BadRequestError
@@ -32,7 +34,9 @@ if TYPE_CHECKING:
 
 OUT_S: Final = 20.0
 _LIVE: Final = 1  #: VIR_DOMAIN_AFFECT_LIVE
+_PAUSED: Final = 3  #: VIR_DOMAIN_PAUSED
 _SIZE: Final = "size of the machine"  #: no device of a user can have this name: it has spaces
+_HANDED: Final = "incus-actors disk"  #: marks the files that we give QEMU past libvirt
 _INDIFFERENT: Final = ("boot.priority", "initial.", "limits.", "size", "user.")
 
 Device = Mapping[str, str]
@@ -119,12 +123,17 @@ async def plug(hypervisor: Hypervisor, helper: NetworkHelper, spec: InstanceSpec
         name: disk for name, disk in wanted.items() if is_directory(disk)
     }:
         raise BadRequestError("The directories that a virtual machine sees can only be changed while it is stopped")
+    for name in await hypervisor.with_domain(spec.disk_name, lambda domain: _missing(domain, there)):
+        del there[name]
+        _note(spec, there, size)
     for name in [name for name, disk in there.items() if wanted.get(name) != disk]:
         await _out(hypervisor, spec, "disk", lambda tag, name=name: tag.findtext("serial") == serial(name))
         del there[name]
         _note(spec, there, size)
     for name, disk in wanted.items():
         if name not in there:
+            if disk.get("source") not in DRIVES:  # first: libvirt goes on when the daemon dies
+                _note(spec, {**there, name: disk}, size)
             await _in(
                 hypervisor, spec, name, lambda tree, name=name: disk_alone(name, spec.devices[name], _names(tree))
             )
@@ -133,6 +142,24 @@ async def plug(hypervisor: Hypervisor, helper: NetworkHelper, spec: InstanceSpec
     await hypervisor.with_domain(spec.disk_name, lambda domain: _slow(domain, spec.devices))
     await nics.plug(helper, spec, 0, _Hands(hypervisor, helper, spec))
     await nat.plug(spec)
+
+
+def _missing(domain: Any, noted: Mapping[str, Device]) -> list[str]:
+    """Return the names of disks that are noted and that a machine hasn't, as after a plugging that was broken off; QEMU closes what it was handed
+    for them."""
+    serials = {disk.findtext("serial") for disk in _tags(domain, "disk")}
+    plugged = (name for name, disk in noted.items() if not is_directory(disk) and disk.get("source") not in DRIVES)
+    missing = [name for name in plugged if serial(name) not in serials]
+    if missing:
+        close_unused(domain)
+    return missing
+
+
+def close_unused(domain: Any) -> None:
+    """Have QEMU close the files of disks that it hasn't; it doesn't while the machine stands still. Called in a thread."""
+    for files in ask(domain, "query-fdsets"):
+        if any(file.get("opaque") == _HANDED for file in files["fds"]):
+            ask(domain, "remove-fd", {"fdset-id": files["fdset-id"]})
 
 
 def _slow(domain: Any, devices: Mapping[str, Device]) -> None:
@@ -234,8 +261,7 @@ def _attach_open(domain: Any, xml: str, files: list[int]) -> None:
             raise
         number = {"fdset-id": int(missed[1]) + 1}
         for file in files:
-            command = json.dumps({"execute": "add-fd", "arguments": number})
-            libvirt_qemu.qemuMonitorCommandWithFiles(domain, command, [file], 0)
+            ask(domain, "add-fd", {**number, "opaque": _HANDED}, file=file)
         try:
             domain.attachDeviceFlags(xml, _LIVE)
         finally:  # what QEMU uses stays open until the disk goes
@@ -261,6 +287,11 @@ async def _out(hypervisor: Hypervisor, spec: InstanceSpec, kind: str, is_it: Any
     def work(domain: Any) -> bool:
         until = time.monotonic() + OUT_S
         found = [tag for tag in _tags(domain, kind) if is_it(tag)]
+        # The guest is asked for these, and would give them up when it goes on: long after we have said that it keeps them
+        while any(tag.find("address[@type='pci']") is not None for tag in found) and domain.state()[0] == _PAUSED:
+            if time.monotonic() > until - OUT_S / 2:
+                raise DriverError("A frozen virtual machine can't let go of the device", remedy="resume it first")
+            time.sleep(0.05)  # it may only stand still for a snapshot
         for tag in found:
             domain.detachDeviceFlags(written(tag), _LIVE)
         while any(is_it(tag) for tag in _tags(domain, kind)):

@@ -8,14 +8,17 @@ from __future__ import annotations
 import asyncio
 import subprocess
 import threading
-from collections.abc import AsyncIterator
+from collections.abc import AsyncIterator, Awaitable, Callable
+from functools import partial
 from pathlib import Path
+from unittest.mock import patch
 
 import pytest
 from msgspec.structs import replace
 
 from incus_actors.drivers.base import DriverError, ExecRequest, InstanceSpec, RunStatus
 from incus_actors.drivers.lxc.config import host_interface
+from incus_actors.drivers.qemu import hotplug
 from incus_actors.drivers.qemu.driver import QemuDriver
 from incus_actors.drivers.qemu.memory import FILE
 from incus_actors.drivers.qemu.monitor import ask
@@ -28,6 +31,16 @@ pytestmark = [
 ]
 BOOT_S, STOP_S = 200.0, 200.0  # emulated, beside whatever else runs
 NIC = {"type": "nic", "nictype": "p2p"}
+
+
+def is_open(file: str) -> bool:
+    find = ["find", *map(str, Path("/proc").glob("[0-9]*/fd")), "-lname", file]
+    return bool(subprocess.run(find, capture_output=True, check=False).stdout)
+
+
+async def dies_after(step: Callable[..., Awaitable[None]], *given: object) -> None:
+    await step(*given)
+    raise EOFError
 
 
 @pytest.fixture
@@ -100,10 +113,28 @@ async def test_a_machine_has_what_it_was_given_and_hears_its_power_button(driver
     # of a disk that has gone nobody keeps a file open: that would keep the space of its volume
     (tmp_path / "gone.img").write_bytes(bytes(1 << 20))
     gone = {"type": "disk", "source": str(tmp_path / "gone.img")}
-    await driver.update_devices(replace(spec, devices={**spec.devices, "gone": gone}))
+    with_it = replace(spec, devices={**spec.devices, "gone": gone})
+    await driver.update_devices(with_it)
     await driver.update_devices(spec)
-    find = ["find", *map(str, Path("/proc").glob("[0-9]*/fd")), "-lname", gone["source"]]
-    assert subprocess.run(find, capture_output=True, check=False).stdout == b""
+    assert not is_open(gone["source"])
+
+    # a daemon dies before it has heard that a disk is in, or out: the next one makes it what the rows say
+    for step, tried, rows in (("_in", with_it, spec), ("_out", spec, with_it)):
+        await driver.update_devices(rows)
+        with patch.object(hotplug, step, partial(dies_after, getattr(hotplug, step))), pytest.raises(EOFError):
+            await driver.update_devices(tried)
+        await driver.update_devices(rows)
+        assert is_open(gone["source"]) == (rows is with_it)
+    await driver.update_devices(spec)
+
+    # a frozen one is not asked for a nic: it would give it up later
+    await driver.freeze(spec)
+    with patch.object(hotplug, "OUT_S", 0), pytest.raises(DriverError, match="A frozen"):
+        await driver.update_devices(replace(spec, devices={**spec.devices, "eth0": {"type": "none"}}))
+    await driver.update_devices(with_it)
+    await driver.update_devices(spec)
+    await driver.unfreeze(spec)
+    assert not is_open(gone["source"])
 
     # calls that guests keep waiting, by not letting go of devices, keep nobody else waiting
     together = threading.Barrier(40)

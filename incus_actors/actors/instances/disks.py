@@ -37,6 +37,8 @@ from incus_actors.tasks import among
 
 with lazy.imports():
     from incus_actors.domain.networks.nics import check_names
+    from incus_actors.drivers.instance_directories import make_directories
+    from incus_actors.drivers.lxc import device_notes
     from incus_actors.drivers.lxc.disks import is_there
 
 if TYPE_CHECKING:
@@ -45,6 +47,7 @@ if TYPE_CHECKING:
     from incus_actors.state.queries.instances import InstanceRecord
 
 Devices = Mapping[str, Mapping[str, str]]
+_GIVEN = "volumes.json"  #: beside an instance: what GivenVolumes knows of it
 
 
 def is_volume(device: Mapping[str, str]) -> bool:
@@ -377,6 +380,10 @@ class GivenVolumes:
             if not self._of.get(instance):
                 self._of.pop(instance, None)
 
+    def of(self, instance: int) -> frozenset[int]:
+        """Return those that an instance may have, if it runs."""
+        return self._of.get(instance, frozenset())
+
     def is_held(self, volume: int, runs: Callable[[int], bool]) -> bool:
         """Return whether a volume is being given, or an instance has it that `runs`."""
         if volume in self._under_way:
@@ -388,13 +395,40 @@ class GivenVolumes:
         return False
 
 
-def giving(host: Host, record: InstanceRecord) -> contextlib.AbstractContextManager[None]:
-    """Have a driver give an instance its devices in this block: its custom volumes keep their places. Raises BadRequestError."""
+@contextlib.contextmanager
+def giving(host: Host, record: InstanceRecord) -> Iterator[None]:
+    """Have a driver give an instance its devices in this block: its custom volumes keep their places. Raises BadRequestError, DriverError."""
     devices = filter(is_volume, record.expanded_devices.values())
     volumes = frozenset(_row(host, record.project, device).id for device in devices)
     if any(other != record.id for one in volumes for other in plan_queries.restored_with(host.database(), one)):
         raise BadRequestError("Failed loading custom volume: It is being restored with another instance")
-    return host.given.giving(record.id, volumes)
+    had = host.given.of(record.id)
+    if volumes - had:
+        _note_given(host, record, had | volumes)
+    with host.given.giving(record.id, volumes):
+        yield
+    if had - volumes:
+        with contextlib.suppress(DriverError):  # the next daemon holds too many, until it has looked at the instance
+            _note_given(host, record, volumes)
+
+
+def found_running(host: Host, record: InstanceRecord) -> None:
+    """Hold the volumes that an earlier daemon has given an instance: a machine need not let go of one that its rows have lost."""
+    volumes = set(map(int, device_notes.read(host.status_spec(record).instance_dir / _GIVEN)))
+    for device in filter(is_volume, record.expanded_devices.values()):  # older releases noted nothing
+        with contextlib.suppress(BadRequestError):  # a profile names one that is missing
+            volumes.add(_row(host, record.project, device).id)
+    with host.given.giving(record.id, frozenset(volumes)):
+        pass
+
+
+def _note_given(host: Host, record: InstanceRecord, volumes: frozenset[int]) -> None:
+    spec = host.status_spec(record)
+    try:
+        make_directories(spec)
+        device_notes.write(spec.instance_dir / _GIVEN, {str(one): {} for one in volumes})
+    except OSError as error:
+        raise DriverError(f"Failed to note the volumes of the instance: {error.strerror}") from error
 
 
 def volumes_of(host: Host, project: str, devices: Devices) -> list[VolumeSpec]:

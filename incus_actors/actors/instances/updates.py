@@ -6,7 +6,6 @@ InstanceActor only, one change at a time; must never start or stop anything.
 
 from __future__ import annotations
 
-import contextlib
 import logging
 from collections.abc import Awaitable, Callable, Sequence
 
@@ -55,9 +54,7 @@ class Updates:
 
     def found(self, record: InstanceRecord) -> None:
         """It runs, since an earlier life of the daemon; most likely with this."""
-        # With a volume that is missing its driver knows of no disks
-        with contextlib.suppress(BadRequestError), disks.giving(self._host, record):
-            pass
+        disks.found_running(self._host, record)
         self.profiles.found(record)
 
     async def before_start(self, record: InstanceRecord) -> None:

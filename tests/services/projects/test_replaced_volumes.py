@@ -357,3 +357,15 @@ async def test_an_export_that_is_left_unread_goes_on_with_no_other_volume(machin
         await cases.life.create("local", "default", VolumesPost(name="w", config={"size": "1MiB"}))
         with pytest.raises(ConflictError, match="renamed"):
             await anext(items[-1].chunks)
+
+
+async def test_the_next_daemon_knows_which_volume_an_instance_has_not_let_go_of(machine, monkeypatch):
+    """It could be deleted, and counted no more."""
+    await machine.instances.life.change_state("default", "c1", START)
+    monkeypatch.setattr(machine.driver, "update_devices", AsyncMock(side_effect=DriverError("does not let go")))
+    await machine.execute("DELETE FROM instances_devices WHERE name = 'v'")
+    await machine.restart()
+    with pytest.raises(ApiError, match="still in use"):
+        await machine.volumes.life.delete(at("v"))
+    await machine.instances.life.change_state("default", "c1", InstanceStatePut(action="stop", force=True))
+    await machine.volumes.life.delete(at("v"))

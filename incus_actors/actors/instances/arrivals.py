@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import asyncio
 import logging
-from collections.abc import AsyncGenerator, AsyncIterator, Callable, Sequence
+from collections.abc import AsyncGenerator, AsyncIterator, Callable, Mapping, Sequence
 from contextlib import AbstractAsyncContextManager, asynccontextmanager
 from typing import Final
 
@@ -59,7 +59,8 @@ OpenDeparture = Callable[[int, str, Sequence[str]], AbstractAsyncContextManager[
 @remote_message("instances.arrive")
 class Arrive(msgspec.Struct, frozen=True, array_like=True):
     """Take an instance's volume in. `claim`: of the plan that moves it; `departure`: the name of the stream; `backups`: of another one, with
-    those that are kept of it, "" if there are none; `live`: of a machine that comes with its memory.
+    those that are kept of it, "" if there are none; `live`: of a machine that comes with its memory; `devices`: all that it will have, if the
+    move changes it.
 
     Answer, when all is there: [volume id, id of its plan, claim of its plan].
     """
@@ -73,6 +74,7 @@ class Arrive(msgspec.Struct, frozen=True, array_like=True):
     name: str
     backups: str = ""
     live: Live | None = None
+    devices: dict[str, dict[str, str]] | None = None
 
 
 @remote_message("instances.expect")
@@ -167,7 +169,8 @@ class ArrivalsActor(Actor):
         record = queries.by_id(self._host.database(), message.instance_id)
         if record is None:
             raise NotFoundError("Instance not found")
-        volume = self._room_for(record, message.pool, record.project, record.name, alone=False)[0]
+        devices = without_volumes(record.expanded_devices)  # it brings them
+        volume = self._room_for(record, message.pool, record.project, record.name, devices)[0]
         await disks.look(self._host, record.project, {}, record.expanded_devices)
         await self._host.driver.foresee(volume.kind, self._host.volume_path(volume).parent)
 
@@ -175,7 +178,7 @@ class ArrivalsActor(Actor):
         """Leaving this without the switch of places undoes it: files and row go."""
         host = self._host
         record, volume, new = self._checked(message)
-        await disks.look(host, message.project, {}, record.expanded_devices)
+        await disks.look(host, message.project, {}, message.devices or record.expanded_devices)
         plans = Plans(host, self.context.system)
         await finish_leftovers(host, plans, new.project_id, new.name)
         await host.check_new(volume)
@@ -296,7 +299,8 @@ class ArrivalsActor(Actor):
         project_id = queries.project_id(host.database(), message.project)
         if record is None or project_id is None:
             raise NotFoundError("Instance not found")
-        volume, pool_id = self._room_for(record, message.pool, message.project, message.name)
+        devices = message.devices or record.expanded_devices
+        volume, pool_id = self._room_for(record, message.pool, message.project, message.name, devices)
         new = NewVolume(
             name=message.name,
             pool_id=pool_id,
@@ -311,14 +315,13 @@ class ArrivalsActor(Actor):
         return record, volume, new
 
     def _room_for(
-        self, record: InstanceRecord, pool_name: str, project: str, name: str, *, alone: bool = True
+        self, record: InstanceRecord, pool_name: str, project: str, name: str, devices: Mapping[str, Mapping[str, str]]
     ) -> tuple[VolumeSpec, int]:
-        """Return the root volume that an instance would have here, and the id of its pool; not `alone`: it brings its volumes. Raises ApiError if
-        this member can't have it."""
+        """Return the root volume that an instance would have here, and the id of its pool. Raises ApiError if this member can't have it
+        with these `devices`."""
         host = self._host
         pool = host.pool(pool_name)
         host.driver.require(record.type)
-        devices = record.expanded_devices if alone else without_volumes(record.expanded_devices)
         disks.check_changed(host, project, {}, devices, of=record.type)
         _, root = root_disk(record.expanded_devices)
         return VolumeSpec(pool_spec(pool), name, project, record.type, volume_config(root)), pool.id

@@ -31,7 +31,7 @@ from incus_actors.actors.plans.kinds import Kind, Step, Work
 from incus_actors.actors.runtime.system import ActorSystem
 from incus_actors.domain.generations import key_of
 from incus_actors.domain.instance_config import is_true
-from incus_actors.domain.instances import root_disk
+from incus_actors.domain.instances import expand_devices, root_disk
 from incus_actors.domain.leases.leases import SHARED
 from incus_actors.drivers.base import RunStatus, StopTimeoutError
 from incus_actors.drivers.storage import backup_files
@@ -182,7 +182,7 @@ class MovePlans:
 
         async def arrive(running: live.Live | None = None) -> Any:
             return await self._system.ref(ARRIVALS_PATH, int(there[MEMBER])).ask(
-                replace(wish, live=running), deadline_s=WORK_S
+                replace(wish, live=running, devices=self._new_devices(record, options)), deadline_s=WORK_S
             )
 
         if departure.stop is not None:
@@ -195,6 +195,14 @@ class MovePlans:
                 return await (live.hand_over(host, record, arrive, options.sent) if options.live else arrive())
             finally:
                 departure.end()
+
+    def _new_devices(self, record: InstanceRecord, options: MoveOptions) -> dict[str, dict[str, str]] | None:
+        """Return all devices that it has after a move that changes it. Raises ApiError."""
+        change = None if options.change is None else options.change(record)
+        if change is None:
+            return None
+        found = queries.profile_layers(self._host.database(), change.profile_ids)
+        return expand_devices([found[one] for one in change.profile_ids if one in found], change.devices)
 
     def _departure(
         self, record: InstanceRecord, volume: VolumeSpec, options: MoveOptions, stopped: Stopwatch

@@ -81,3 +81,13 @@ async def test_what_was_said_of_its_root_volume_goes_along(pair):
         assert (await api("POST", AWAY, {"migration": True}))[0] == 200
     found = second.volumes.life.get(root)
     assert (found.location, found.description, found.config) == ("node2", "mine", {"user.color": "red"})
+
+
+async def test_a_volume_that_its_request_masks_stays_behind(pair):
+    first, second = pair
+    await first.volumes.life.create("local", "default", VolumesPost(name="v1"))
+    await first.create(start=True, devices={"v1": {"type": "disk", **DISK}})
+    async with served(first) as api:
+        status, answer = await api("POST", AWAY, {"migration": True, "devices": {"v1": {"type": "none"}}})
+    assert (status, second.driver.running) == (200, {"c1": RunStatus.RUNNING}), answer
+    assert first.volumes.life.get(VolumeAddress("local", "default", "custom", "v1")).location == "node1"

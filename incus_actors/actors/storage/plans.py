@@ -44,8 +44,9 @@ NAME: Final = "name"  #: the detail of a renaming: the new one; of a backup: its
 VOLUME: Final = "volume"  #: the detail of a backup: the id of the volume with whose archives it is kept
 SNAPSHOTS: Final = "snapshots"  #: the detail of a refresh: the names of those that it adds, joined by slashes
 
-#: Brings the contents into a volume or snapshot whose rows are there; it may leave a half behind.
-Fill = Callable[[], Awaitable[None]]
+#: Brings the contents into a volume or snapshot whose rows are there; it may leave a half behind. A transaction that it returns is
+#: committed with the end of the plan.
+Fill = Callable[[], Awaitable[object]]
 
 
 class Refresh(Struct, frozen=True):
@@ -200,9 +201,10 @@ def added(work: Work) -> list[str]:
     return [name for name in work.details[SNAPSHOTS].split("/") if name]
 
 
-async def _fill(work: Work) -> None:
+async def _fill(work: Work) -> Transaction | None:
     fill: Fill = work.given
-    await fill()
+    last = await fill()
+    return last if isinstance(last, Transaction) else None
 
 
 async def _forget_snapshot(work: Work) -> Transaction:

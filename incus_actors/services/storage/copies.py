@@ -1,27 +1,25 @@
 """Custom volumes copied and moved: within a pool, to another pool, from another member (docs/rest-api.md 13).
 
 Owns the order of the steps on the member that gets the copy: its row, marked as being made; the bytes; the rows of the
-snapshots; the mark goes. Called by requests.py. A move removes the original only after the copy is whole.
+snapshots; the mark goes. Called by requests.py. In a move the commit that ends the copy begins the removal of the original.
 """
 
 from __future__ import annotations
 
 import asyncio
-import contextlib
-from collections.abc import AsyncIterator, Callable, Sequence
+from collections.abc import AsyncIterator, Awaitable, Callable, Sequence
 
 from msgspec import Struct
-from msgspec.structs import replace
 
 from incus_actors.actors.instances.disks import check_same
 from incus_actors.actors.storage.messages import CopyVolume, ReceiveVolume
 from incus_actors.actors.storage.plans import renaming
 from incus_actors.drivers.storage import backup_files
 from incus_actors.drivers.storage.volume_frames import Unpacking
-from incus_actors.errors import ApiError, BadRequestError, MemberError, NotFoundError, OutcomeUnknownError
+from incus_actors.errors import BadRequestError, MemberError, NotFoundError
 from incus_actors.model import config_keys
 from incus_actors.model.caller import Caller, check_may_use
-from incus_actors.model.transaction import joined
+from incus_actors.model.transaction import Transaction, joined
 from incus_actors.model.volumes import VolumePost, VolumeSource, VolumesPost
 from incus_actors.services.progress import Report, counter
 from incus_actors.services.storage.refresh import VolumeRefreshService, without_older
@@ -120,10 +118,10 @@ class VolumeCopyService:
         caller: Caller | None = None,
         *,
         instead_of: int | None = None,
-        begun: Callable[[int], None] = lambda _id: None,
+        switch: Callable[[VolumeRow], Awaitable[Transaction]] | None = None,
     ) -> int:
-        """Make a copy on this member, which takes the place of `instead_of` in what its project may have, and return its id; `begun` is
-        told that before anything is in it. Raises ConflictError, NotFoundError, MemberError, DriverError."""
+        """Make a copy on this member, which takes the place of `instead_of` in what its project may have, and return its id; what `switch`
+        returns when all is in it is committed with its end. Raises ConflictError, NotFoundError, MemberError, DriverError."""
         tools = self._tools
         copy = self._find(project, post.source, caller)
         content = copy.source.content
@@ -141,9 +139,13 @@ class VolumeCopyService:
                 row = await self._volumes.new_row(plan, pool, project, whole, content, instead_of=instead_of)
             except NotFoundError as error:
                 raise MemberError(str(error)) from error
-            begun(row.id)
             found = [NewSnapshot(s.name, s.description, s.created_at, s.expires_at, s.config) for s in copy.snapshots]
-            await tools.run(plan, lambda: tools.fill(row, found, lambda: self._fill(row, copy, report)), row.id)
+
+            async def fill() -> Transaction | None:
+                await tools.fill(row, found, lambda: self._fill(row, copy, report))
+                return None if switch is None else await switch(row)
+
+            await tools.run(plan, fill, row.id)
         tools.created(row, caller)
         return row.id
 
@@ -223,32 +225,21 @@ class VolumeCopyService:
             ),
         )
         pool, project = post.pool or address.pool, post.project or address.project
-        here = replace(address, member_id=tools.host.member_id())
         snapshots = tools.snapshots(row)
         # What an instance wrote from now on would be left behind
-        with tools.leaving(row), contextlib.ExitStack() as afterwards:
+        with tools.leaving(row), tools.plans.new("volume.delete", row.id) as removal:
 
-            def keep(new_id: int) -> None:
-                """The project has room for one of the two, so nobody may make it impossible to take the copy back."""
-                tools.host.leaving_volumes.add(new_id)
-                afterwards.callback(tools.host.leaving_volumes.discard, new_id)
-
-            new_id = await self.copy(pool, project, target, report, caller, instead_of=row.id, begun=keep)
-            new = replace(here, pool=pool, project=project, name=post.name)
-            try:
-                if problem := await self._share_backups(row, new_id) or self._overtaken(row, snapshots):
+            async def switch(new: VolumeRow) -> Transaction:
+                if problem := await self._share_backups(row, new.id) or self._overtaken(row, snapshots):
                     raise MemberError(problem, status=400)
-                backups = transactions.pass_backups(row.id, new_id)
-                step, stays = renaming(tools.host, row, post.name), tools.project_id(project) == row.project_id
-                await tools.commit(joined(transactions.repoint(step, pool, same_project=stays), backups))
-            except OutcomeUnknownError:  # the disks may yet follow
-                raise
-            except ApiError:
-                await self._volumes.delete(new, caller, moved=True)
-                raise
-            afterwards.close()  # it is the volume now
-            with contextlib.suppress(NotFoundError):
-                await self._volumes.delete(here, caller, moved=True)
+                step, stays = renaming(tools.host, row, post.name), new.project_id == row.project_id
+                disks = transactions.repoint(step, pool, same_project=stays)
+                here = transactions.still_here(row.id, tools.host.member_id())
+                return removal.in_(joined(here, disks, transactions.pass_backups(row.id, new.id)))
+
+            await self.copy(pool, project, target, report, caller, instead_of=row.id, switch=switch)
+            await tools.run(removal)
+        tools.lifecycle("storage-volume-deleted", row, caller)
 
     async def _share_backups(self, row: VolumeRow, new_id: int) -> str:
         """Give the copy the files of a volume's backups, too; return why it hasn't all, "" if it has."""

@@ -7,7 +7,6 @@ the volume. Rows come first and carry a mark until the work is done, so that a c
 from __future__ import annotations
 
 import asyncio
-import contextlib
 import math
 from collections.abc import Awaitable, Callable
 from weakref import WeakValueDictionary
@@ -367,25 +366,24 @@ class VolumeService:
 
     # --- deleting -------------------------------------------------------------------------------------------
 
-    async def delete(self, address: VolumeAddress, caller: Caller | None = None, *, moved: bool = False) -> None:
-        """Remove a volume with its snapshots; `moved`: as the end of a move, the original or the copy that is taken back. Raises NotFoundError, BadRequestError (in use), UnavailableError (its pool
+    async def delete(self, address: VolumeAddress, caller: Caller | None = None) -> None:
+        """Remove a volume with its snapshots. Raises NotFoundError, BadRequestError (in use), UnavailableError (its pool
         is not there: only its row would go)."""
         tools = self._tools
         tools.check_type(address.type)
         if address.type not in ("custom", "image"):
             raise BadRequestError(f'Storage volumes of type "{address.type}" cannot be deleted with the storage API')
         row = tools.find(address, here=True)
-        if not moved:  # else its disks have followed it, and who has named it since must not make two of it
-            tools.check_stays(row)
-            if row.type == "custom" and queries.uses(tools.host.database(), pool=row.pool).of(row):
-                raise BadRequestError(IN_USE)
+        tools.check_stays(row)
+        if row.type == "custom" and queries.uses(tools.host.database(), pool=row.pool).of(row):
+            raise BadRequestError(IN_USE)
         await tools.ask(CheckPool(tools.spec(row).pool))
         if row.phase is Phase.DELETING:
             await tools.plans.finish("volume", row.id)
         else:
             tools.check_idle(row)
             with tools.plans.new("volume.delete", row.id) as plan:
-                with contextlib.nullcontext() if moved else tools.leaving(row):
+                with tools.leaving(row):
                     await tools.commit(plan.in_(transactions.still_here(row.id, tools.host.member_id())))
                 await tools.run(plan)
         tools.lifecycle("storage-volume-deleted", row, caller)

@@ -170,17 +170,17 @@ async def test_who_borrows_volumes_sees_none_of_the_lenders_instances(machine):
 
 async def test_what_is_done_to_a_moving_volume_is_refused_or_ends_the_move(machine, monkeypatch):
     """It was accepted, and left behind; a new name made two volumes of one."""
-    life, copies, copy = machine.volumes.life, machine.volumes.copies, machine.volumes.copies.copy
+    life, copies, copy = machine.volumes.life, machine.volumes.copies, machine.volumes.tools.fill
     await life.create("local", "default", VolumesPost(name="v", description="old", config={"size": "1MiB"}))
     disk = {"type": "disk", "pool": "local", "source": "v", "path": "/v"}
     post = InstancesPost(name="c", source=NOTHING, devices={**root("1MiB"), "v": disk})
     await machine.instances.creator.create(machine.instances.creator.check("default", post), ignore)
 
-    async def copy_and_meddle(*given, **named) -> int:
-        made = await copy(*given, **named)
+    async def copy_and_meddle(*given, **named) -> None:
+        await copy(*given, **named)
         # Who named the copy, or renamed it, kept it from being taken back: both stayed, in the room of one
         await machine.execute("UPDATE instances_devices_config SET value = 'w' WHERE key = 'source'")
-        assert await together(life.rename(at("w"), VolumePost(name="x"))) == ['Storage volume "w" is being moved']
+        assert await together(life.rename(at("w"), VolumePost(name="x"))) == ['Storage volume "w" is busy (creating)']
         found = await together(
             life.update(at("v"), VolumePut(description="lost"), patch=True),
             machine.volumes.snapshots.create(at("v"), SnapshotsPost(name="s")),
@@ -189,9 +189,8 @@ async def test_what_is_done_to_a_moving_volume_is_refused_or_ends_the_move(machi
         )
         assert found == ['Storage volume "v" is being moved'] * 4
         await machine.execute("UPDATE storage_volumes SET description = 'new' WHERE name = 'v'")  # it was under way
-        return made
 
-    monkeypatch.setattr(copies, "copy", copy_and_meddle)
+    monkeypatch.setattr(machine.volumes.tools, "fill", copy_and_meddle)
     with pytest.raises(MemberError, match="has changed while"):
         await copies.move(at("v"), VolumePost(name="w"), ignore)
     assert [(one.name, one.description) for one in await life.all_of("local", "default", "custom")] == [("v", "new")]

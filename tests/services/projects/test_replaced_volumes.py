@@ -146,7 +146,7 @@ async def test_a_root_disk_that_grows_for_its_snapshot_counts_from_the_beginning
 
 async def test_a_profile_that_names_a_volume_at_the_end_of_its_move_makes_no_two_of_it(machine, monkeypatch):
     moving = machine.volumes.copies.move(at("w"), VolumePost(name="x"), ignore)
-    end = await held(monkeypatch, machine.volumes.life, "delete", moving)
+    end = await held(monkeypatch, machine.storage, "delete_volume", moving)
     await machine.execute("INSERT INTO profiles_devices (id, profile_id, name, type) VALUES (77, 1, 'd', 2)")
     for item in {"pool": "local", "source": "w", "path": "/w"}.items():
         await machine.execute(

@@ -207,7 +207,7 @@ async def test_no_instance_writes_into_a_volume_that_moves(machine, monkeypatch,
     """What it wrote after the copy was removed with the original."""
     await machine.add_image()
     await machine.create("c1", devices={"data": {"type": "disk", "pool": "local", "source": "v1", "path": "/mnt"}})
-    copies, copy = machine.volumes.copies, machine.volumes.copies.copy
+    copies, copy = machine.volumes.copies, machine.volumes.tools.fill
 
     async def copy_and_start(*arguments, **named):
         await copy(*arguments, **named)
@@ -216,7 +216,7 @@ async def test_no_instance_writes_into_a_volume_that_moves(machine, monkeypatch,
         if was_starting:
             machine.driver.running["c1"] = RunStatus.RUNNING
 
-    monkeypatch.setattr(copies, "copy", copy_and_start)
+    monkeypatch.setattr(machine.volumes.tools, "fill", copy_and_start)
     with pytest.raises(MemberError, match="still in use") if was_starting else contextlib.nullcontext():
         await copies.move(at("v1"), VolumePost(name="v9", pool="other"), ignore)
     assert (files(machine, "local/custom"), files(machine, "other/custom")) == (

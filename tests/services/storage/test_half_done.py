@@ -1,0 +1,50 @@
+"""Changes of volumes that fail, or whose daemon dies behind a commit: they are done as a whole, or not at all."""
+
+from __future__ import annotations
+
+import asyncio
+
+from instance_kit import ignore, until
+
+from incus_actors.model.volumes import VolumePost
+from incus_actors.state.queries import plans
+from incus_actors.state.queries import volumes as queries
+from incus_actors.tasks import spawn
+
+from .test_copies import pytestmark, second_pool
+from .volumes_kit import at, make
+
+__all__ = ["pytestmark"]
+
+
+async def killed(machine, monkeypatch, work, when, check):
+    """Nothing of `work` goes on behind the commit after which `when` holds; `check` what the next daemon has made of that."""
+    consensus, dead = machine.server.consensus, asyncio.Event()
+    propose = consensus.propose
+
+    async def last(*given, **more):
+        outcome = await propose(*given, **more)
+        if not dead.is_set() and when():
+            dead.set()
+            await asyncio.Event().wait()
+        return outcome
+
+    monkeypatch.setattr(consensus, "propose", last)
+    working = spawn(asyncio.wait_for(asyncio.gather(work, return_exceptions=True), 60), name="killed")
+    await until(dead.is_set)
+    await machine.restart(machine.host.claims.clear)
+    await until(lambda: not plans.plans(machine.database))
+    found = check()
+    working.cancel()
+    await asyncio.wait({working})
+    return found
+
+
+async def test_a_moved_volume_is_in_one_place(machine, monkeypatch):
+    def pools():
+        return [row.pool for row in queries.volumes(machine.database, type_="custom") if not row.phase]
+
+    await second_pool(machine)
+    await make(machine)
+    moving = machine.volumes.copies.move(at("v1"), VolumePost(name="v1", pool="other"), ignore)
+    assert await killed(machine, monkeypatch, moving, lambda: "other" in pools(), pools) == ["other"]

@@ -15,6 +15,7 @@ from incus_actors.actors.host import STORAGE_PATH, Host
 from incus_actors.actors.instances.disks import spec_of
 from incus_actors.actors.plans.kinds import Kind, Step, Work
 from incus_actors.actors.plans.plans import Plans, last_portion
+from incus_actors.actors.runtime.ref import AskError
 from incus_actors.actors.runtime.system import ActorSystem
 from incus_actors.actors.storage.messages import (
     Bring,
@@ -24,12 +25,14 @@ from incus_actors.actors.storage.messages import (
     RefreshVolume,
     RenameSnapshot,
     RenameVolume,
+    ResizeVolume,
     UndoRefresh,
 )
 from incus_actors.drivers.storage import backup_files
 from incus_actors.drivers.storage.base import MOMENT
+from incus_actors.drivers.storage.sizes import wanted_size
 from incus_actors.drivers.storage.specs import VolumeSpec
-from incus_actors.errors import NotFoundError
+from incus_actors.errors import ApiError, NotFoundError
 from incus_actors.model.phases import Phase
 from incus_actors.model.transaction import Transaction
 from incus_actors.state.queries import plans as plan_queries
@@ -79,6 +82,7 @@ class VolumePlans:
             Kind("volume.create", (Step("rows", undo=self._forget), Step("files", _fill, self._remove))),
             Kind("volume.keep", (Step("files", _fill, self._forget_if_empty),)),
             Kind("volume.delete", (Step("files", self._remove, final=True), Step("rows", self._forget, final=True))),
+            Kind("volume.grow", (Step("files", self._grow),), resumes=True),
             Kind("volume.rename", (Step("files", self._rename, self._rename_back),), resumes=True),
             Kind(
                 "volume.refresh",
@@ -130,6 +134,21 @@ class VolumePlans:
 
     async def _has(self, volume: VolumeSpec) -> bool:
         return bool(await self._system.ref(STORAGE_PATH).ask(HasVolume(volume), deadline_s=WORK_S))
+
+    async def _grow(self, work: Work) -> Transaction | None:
+        """Give it the size that its row says. A refusal is the result, and what was given takes the row back."""
+        row, volume = self._volume(work)
+        if row.node_id != self._host.member_id():  # it was taken over while we were dead
+            return None
+        back: Transaction | None = work.given
+        try:
+            await self._ask(ResizeVolume(volume, wanted_size(volume)))
+        except ApiError as error:
+            if back is None or isinstance(error, AskError):  # it may have grown
+                raise
+            work.result = error
+            return back
+        return None
 
     async def _rename(self, work: Work) -> Transaction:
         row, volume = self._volume(work)

@@ -28,7 +28,6 @@ from incus_actors.domain.project_rules import VOLUME, volume_subject
 from incus_actors.drivers.storage.sizes import wanted_size
 from incus_actors.drivers.storage.specs import Usage, VolumeSpec
 from incus_actors.errors import (
-    ApiError,
     BadRequestError,
     ConflictError,
     MemberError,
@@ -297,13 +296,17 @@ class VolumeService:
         resized = row.type == "custom" and config.get("size", "") != row.config.get("size", "")
         shrinks = resized and (wanted_size(new) or math.inf) < (wanted_size(old) or math.inf)
         old_rows, new_rows = (row.description, row.config), (description, config)
+        change = joined(transactions.update(row.id, tools.host.member_id(), old_rows, new_rows), room)
         # At no moment is it larger than its row says, which is what its project counts.
+        if resized and not shrinks:
+            await self._grow(row, change, transactions.update(row.id, tools.host.member_id(), new_rows, old_rows))
+            return
         if shrinks:
             await tools.ask(ResizeVolume(new, wanted_size(new)))
         try:
-            await tools.commit(joined(transactions.update(row.id, tools.host.member_id(), old_rows, new_rows), room))
+            await tools.commit(change)
         except (OutcomeUnknownError, asyncio.CancelledError) as error:  # the row may yet say either size
-            if resized:
+            if shrinks:
                 proposal_id = error.proposal_id if isinstance(error, OutcomeUnknownError) else None
                 spawn(self._follow_row(row.id, proposal_id), name=f"the size of volume {row.name}")
             raise
@@ -311,12 +314,14 @@ class VolumeService:
             if shrinks and row.content == "filesystem":
                 await tools.ask(ResizeVolume(old, wanted_size(old)))
             raise
-        if resized and not shrinks:
-            try:
-                await tools.ask(ResizeVolume(new, wanted_size(new)))
-            except ApiError:
-                await tools.commit(transactions.update(row.id, tools.host.member_id(), new_rows, old_rows))
-                raise
+
+    async def _grow(self, row: VolumeRow, change: Transaction, back: Transaction) -> None:
+        """Its plan follows the row whatever becomes of this. The row goes `back` only if the pool refuses. Raises ApiError."""
+        tools = self._tools
+        with tools.plans.new("volume.grow", row.id) as plan:
+            await tools.commit(plan.in_(change))
+            if refusal := await asyncio.shield(tools.plans.run(plan, back)):
+                raise refusal
 
     async def _follow_row(self, volume_id: int, proposal_id: bytes | None) -> None:
         """Give a volume the size that its row says once a change of it is decided; until then it has the smaller one. Raises ApiError."""

@@ -6,7 +6,7 @@ import asyncio
 
 from instance_kit import ignore, until
 
-from incus_actors.model.volumes import VolumePost
+from incus_actors.model.volumes import VolumePost, VolumePut
 from incus_actors.state.queries import plans
 from incus_actors.state.queries import volumes as queries
 from incus_actors.tasks import spawn
@@ -48,3 +48,11 @@ async def test_a_moved_volume_is_in_one_place(machine, monkeypatch):
     await make(machine)
     moving = machine.volumes.copies.move(at("v1"), VolumePost(name="v1", pool="other"), ignore)
     assert await killed(machine, monkeypatch, moving, lambda: "other" in pools(), pools) == ["other"]
+
+
+async def test_a_disk_gets_the_size_that_its_row_says(machine, monkeypatch):
+    await make(machine, content="block", size="1MiB")
+    life, disk = machine.volumes.life, machine.server.directory / "storage-pools/local/custom/default_v1/root.img"
+    growing = life.update(at("v1"), VolumePut(config={"size": "2MiB"}))
+    found = await killed(machine, monkeypatch, growing, lambda: life.get(at("v1")).config["size"] == "2MiB", disk.stat)
+    assert found.st_size == 2 << 20

@@ -25,7 +25,7 @@ from incus_actors.actors.storage.messages import (
 from incus_actors.actors.storage.plans import NAME
 from incus_actors.consensus.commit import Expect, decided, until_unchanged
 from incus_actors.domain.project_rules import VOLUME, volume_subject
-from incus_actors.drivers.storage.sizes import wanted_size
+from incus_actors.drivers.storage.sizes import check_not_shrunk, wanted_size
 from incus_actors.drivers.storage.specs import Usage, VolumeSpec
 from incus_actors.errors import (
     BadRequestError,
@@ -260,6 +260,7 @@ class VolumeService:
             unset = [key for key in put.config or {} if key not in config]
             if put.restore:
                 self._checked(row, config, unset)  # while it still has its files
+                check_not_shrunk(self._tools.spec(row), config)
                 await self._restore(row, put.restore)
             await self._change(row, description, config, self._checked(row, config, unset))
             return row

@@ -4,9 +4,11 @@ from __future__ import annotations
 
 import asyncio
 
+import pytest
 from instance_kit import ignore, until
 
-from incus_actors.model.volumes import VolumePost, VolumePut
+from incus_actors.errors import MemberError
+from incus_actors.model.volumes import SnapshotsPost, VolumePost, VolumePut
 from incus_actors.state.queries import plans
 from incus_actors.state.queries import volumes as queries
 from incus_actors.tasks import spawn
@@ -56,3 +58,14 @@ async def test_a_disk_gets_the_size_that_its_row_says(machine, monkeypatch):
     growing = life.update(at("v1"), VolumePut(config={"size": "2MiB"}))
     found = await killed(machine, monkeypatch, growing, lambda: life.get(at("v1")).config["size"] == "2MiB", disk.stat)
     assert found.st_size == 2 << 20
+
+
+async def test_a_restore_with_a_size_that_a_disk_cannot_get_restores_nothing(machine):
+    await make(machine, content="block", size="2MiB")
+    await machine.volumes.snapshots.create(at("v1"), SnapshotsPost(name="s0"))
+    disk = machine.server.directory / "storage-pools/local/custom/default_v1/root.img"
+    with disk.open("r+b") as file:
+        file.write(b"new")
+    with pytest.raises(MemberError, match="cannot be shrunk"):
+        await machine.volumes.life.update(at("v1"), VolumePut(restore="s0", config={"size": "1MiB"}))
+    assert disk.read_bytes()[:3] == b"new"

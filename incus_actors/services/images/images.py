@@ -90,6 +90,7 @@ class Upload(msgspec.Struct):
     expected_fingerprint: str = ""
     aliases: Mapping[str, str] = msgspec.field(default_factory=dict)  #: with their descriptions
     profiles: Sequence[str] | None = None
+    expires_at: str = ""  #: instead of what the image says
 
 
 class ImageService:
@@ -265,7 +266,7 @@ class ImageService:
             public=upload.public,
             architecture=number_of(metadata.architecture),
             created_at=time_of(metadata.created_at),
-            expires_at=time_of(metadata.expires_at),
+            expires_at=time_of(upload.expires_at) or time_of(metadata.expires_at),
             uploaded_at=self._host.now(),
             project_id=project_id,
             properties={**metadata.properties, **upload.properties},

@@ -87,6 +87,7 @@ class PublishService:
             found=found,
             filename=post.filename,
             public=post.public,
+            profiles=post.profiles,
             aliases={alias.name: alias.description for alias in post.aliases},
         )
         return await self._images.add(upload, caller)

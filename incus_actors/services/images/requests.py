@@ -16,6 +16,7 @@ from incus_actors.services.images.rows import missing
 from incus_actors.services.images.secrets import VALID_S
 from incus_actors.services.jobs import Job, Task, Token, Watched
 from incus_actors.services.projects.sharing import visible
+from incus_actors.services.storage.snapshots import normal_time
 from incus_actors.services.urls import url_of
 from incus_actors.state.queries import instances as queries
 
@@ -72,6 +73,8 @@ class ImageRequests:
         check_wished(post.aliases)
         images, source = self._images, post.source
         if source.mode == "push" and source.type in ("", "image"):
+            normal_time(post.expires_at)
+            images.profile_ids(project, post.profiles or ())
             return _expect(post)
         if source.type in ("image", "url"):
 
@@ -91,6 +94,7 @@ class ImageRequests:
             return await pass_on(location.node_id)
 
         async def publish(report: Report) -> Mapping[str, Any]:
+            images.profile_ids(project, post.profiles)
             told: dict[str, str] = {}
             await images.publisher.publish(
                 project, post, report, lambda found, size: told.update(fingerprint=found, size=str(size)), caller
@@ -104,6 +108,8 @@ class ImageRequests:
         wished = {} if expected is None else expected.metadata or {}
         if expected is not None:
             upload.public, upload.properties = bool(wished["public"]), wished["properties"] or {}
+            upload.expires_at, upload.filename = wished["expires_at"], wished.get("filename", upload.filename)
+            upload.profiles = wished.get("profiles", upload.profiles)
 
         upload.aliases = {**upload.aliases, **{one["name"]: one["description"] for one in wished.get("aliases", ())}}
 
@@ -166,5 +172,7 @@ def _expect(post: ImagesPost) -> Token:
         "properties": post.properties or None,
         "public": post.public,
         "secret": secrets.token_hex(32),
+        **({"filename": post.filename} if post.filename else {}),
+        **({} if post.profiles is None else {"profiles": post.profiles}),
     }
     return Token(_TOKEN, {"images": [url_of("images", post.source.fingerprint)]}, metadata, VALID_S)

@@ -8,7 +8,6 @@ bytes did not come from the server that was named: a fingerprint alone proves no
 from __future__ import annotations
 
 import asyncio
-import hashlib
 import logging
 from collections.abc import Awaitable, Callable
 from contextlib import ExitStack
@@ -40,7 +39,8 @@ from incus_actors.state.transactions.unchanged import CHANGED
 from incus_actors.tasks import spawn
 
 with lazy.imports():
-    from incus_actors.actors.images.transfers import Transfer, as_successor, bytes_for, here_already, source_of
+    from incus_actors.actors.images import transfers
+    from incus_actors.actors.images.transfers import Transfer, as_successor, bytes_for, here_already, key_of, source_of
     from incus_actors.drivers.images.sources import Offer, RemoteImages
 
 _log = logging.getLogger(__name__)
@@ -77,6 +77,8 @@ class Wish(msgspec.Struct, frozen=True, array_like=True):
     profiles: tuple[str, ...] = ("default",)
     replaces: int = 0  #: row id of an older image, whose names go over
     plain: bool = False  #: it is what its files say, and nothing that the server says beside them
+    names_profiles: bool = False  #: also one that is here already gets `profiles`
+    expires_at: str = ""
 
 
 @remote_message("images.download")
@@ -119,13 +121,6 @@ class Obtain(msgspec.Struct, frozen=True):
     asked: int
     told: Told
     stays: Callable[[], None] = lambda: None
-
-
-def key_of(origin: ImageOrigin) -> str:
-    """Return what two requests for the same bytes from the same place have in common."""
-    parts = (origin.protocol, origin.server, origin.fingerprint, origin.secret, origin.certificate, origin.project)
-    tenant = (origin.asked_for,) if origin.confined else ()  # nobody waits for another project's turn
-    return hashlib.sha256(msgspec.json.encode((*parts, origin.confined, *tenant))).hexdigest()
 
 
 class DownloadsActor(Actor):
@@ -396,9 +391,12 @@ class DownloadsActor(Actor):
             profiles = instance_queries.profile_ids(database, wish.project, set(wish.profiles))
             room = NOTHING if known else self._room(database, wish.project, files.size_bytes, wish.replaces)
         offer = replace(offer, properties={}, architecture="", created_at=0, expires_at=0) if wish.plain else offer
-        properties = {**(offer.properties or metadata.properties), **wish.properties}
+        properties = {
+            **(known.image.properties if known else offer.properties or metadata.properties),
+            **wish.properties,
+        }
         size = sum(map(len, (*properties, *properties.values()))) + origin.confined * PROPERTY_COSTS * len(properties)
-        if size > PROPERTIES_MAX:
+        if size > PROPERTIES_MAX and (known is None or wish.properties):
             raise MemberError(f'The properties of image "{files.fingerprint[:12]}" are too long')
         new = NewImage(
             fingerprint=files.fingerprint,
@@ -407,7 +405,7 @@ class DownloadsActor(Actor):
             public=wish.public,
             architecture=number_of(offer.architecture or metadata.architecture),
             created_at=time_of(offer.created_at) or time_of(metadata.created_at),
-            expires_at=time_of(offer.expires_at) or time_of(metadata.expires_at),
+            expires_at=time_of(wish.expires_at) or time_of(offer.expires_at) or time_of(metadata.expires_at),
             uploaded_at=self._host.now(),
             project_id=project_id,
             properties=properties,
@@ -421,7 +419,9 @@ class DownloadsActor(Actor):
         )
         write = transactions.create if known is None else partial(transactions.adopt, known.id)
         try:
-            await self._host.commit(joined(write(new, replaces=wish.replaces), room, same))
+            await self._host.commit(
+                joined(write(new, replaces=wish.replaces), room, same, transfers.as_wished(known, wish, new))
+            )
         except TransactionConflictError as conflict:
             if conflict.label == "alias":
                 taken = [name for name, _ in wish.aliases if queries.alias(self._host.database(), wish.project, name)]

@@ -6,12 +6,14 @@ Used by DownloadsActor only. Must never count the same bytes twice for one proje
 from __future__ import annotations
 
 import asyncio
+import hashlib
 from collections.abc import Callable, Iterable
 from contextlib import ExitStack
 from typing import TYPE_CHECKING, Final
 
 import msgspec
 
+from incus_actors.domain.image_times import time_of
 from incus_actors.drivers.images.base import ImageFiles, ImageMetadata
 from incus_actors.drivers.images.sources import Offer
 from incus_actors.errors import NotFoundError
@@ -20,7 +22,7 @@ from incus_actors.model.transaction import NOTHING, Transaction
 from incus_actors.state.queries import images as queries
 from incus_actors.state.reader import Reader
 from incus_actors.state.transactions import unchanged
-from incus_actors.state.transactions.images import NewSource
+from incus_actors.state.transactions.images import NewImage, NewSource, amend
 
 if TYPE_CHECKING:
     from incus_actors.actors.images.downloads import Wish
@@ -53,6 +55,13 @@ def bytes_for(project: str, transfers: Iterable[Transfer]) -> int:
     return sum(sum(one.parts.values()) for one in transfers if project in one.wishes and not one.task.done())
 
 
+def key_of(origin: ImageOrigin) -> str:
+    """Return what two requests for the same bytes from the same place have in common."""
+    parts = (origin.protocol, origin.server, origin.fingerprint, origin.secret, origin.certificate, origin.project)
+    tenant = (origin.asked_for,) if origin.confined else ()  # nobody waits for another project's turn
+    return hashlib.sha256(msgspec.json.encode((*parts, origin.confined, *tenant))).hexdigest()
+
+
 def here_already(image: Image, files: ImageFiles) -> tuple[Offer, ImageFiles, ImageMetadata]:
     """Return what would come."""
     offer = Offer(image.fingerprint, image.type, image.architecture, files.size_bytes, properties=image.properties)
@@ -82,3 +91,11 @@ def as_successor(db: Reader, wish: Wish, known: queries.ImageRecord | None) -> t
         raise NotFoundError("The image was deleted while it was refreshed")
     now = {"public": image.public, "auto_update": image.auto_update, "profiles": tuple(image.profiles)}
     return msgspec.structs.replace(wish, **now), same
+
+
+def as_wished(known: queries.ImageRecord | None, wish: Wish, new: NewImage) -> Transaction:
+    """Return what gives an image that is here already the expiry, properties and profiles that a wish names; the rest stays."""
+    if known is None:
+        return NOTHING
+    profile_ids = new.profile_ids if wish.names_profiles else None
+    return amend(known.id, time_of(wish.expires_at), wish.properties, profile_ids)

@@ -241,4 +241,6 @@ def _wanted(project: str, post: ImagesPost, found: Found) -> Wish:
         properties=post.properties,
         aliases=[(alias.name, alias.description) for alias in post.aliases],
         profiles=("default",) if post.profiles is None else tuple(post.profiles),
+        names_profiles=post.profiles is not None,
+        expires_at=post.expires_at,
     )

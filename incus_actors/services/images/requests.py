@@ -79,6 +79,7 @@ class ImageRequests:
         if source.type in ("image", "url"):
 
             async def fetch(report: Report) -> Mapping[str, Any]:
+                normal_time(post.expires_at)
                 images.profile_ids(project, post.profiles)
                 record = await images.remotes.add(project, post, report, confined=caller.limited, caller=caller)
                 return {"fingerprint": record.image.fingerprint, "size": str(record.image.size)}

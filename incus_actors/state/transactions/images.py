@@ -122,6 +122,28 @@ def adopt(image_id: int, new: NewImage, *, replaces: int = 0) -> Transaction:
     return Transaction(tuple(statements), (*_names_free(new), _image_exists(image_id)), TOPICS)
 
 
+def amend(
+    image_id: int,
+    expires_at: str | None,
+    properties: Mapping[str, str],
+    profile_ids: Sequence[int] | None,
+) -> Transaction:
+    """Return the change of what is not None, and of these properties. Conflict "gone"."""
+    change = "UPDATE images SET expiry_date = IFNULL(?, expiry_date) WHERE id = ?"
+    unset = "DELETE FROM images_properties WHERE image_id = ? AND key = ?"
+    statements = [
+        Statement(change, (expires_at, image_id)),
+        *(Statement(unset, (image_id, key)) for key in sorted(properties)),
+        *inserts(_PROPERTIES, "?", (image_id,), [(0, k, v) for k, v in sorted(properties.items())]),
+    ]
+    if profile_ids is not None:
+        statements.append(Statement("DELETE FROM images_profiles WHERE image_id = ?", (image_id,)))
+        statements += inserts(
+            "images_profiles (image_id, profile_id)", "?", (image_id,), [(one,) for one in profile_ids]
+        )
+    return Transaction(tuple(statements), (_image_exists(image_id),), TOPICS)
+
+
 def _named(new: NewImage) -> list[Statement]:
     return [
         Statement(

@@ -17,7 +17,7 @@ from aiohttp import WSMsgType, web
 from aiohttp.test_utils import RawTestServer
 from drivers_kit import stream
 
-from incus_actors.actors.images.downloads import key_of
+from incus_actors.actors.images.transfers import key_of
 from incus_actors.domain import simplestreams
 from incus_actors.drivers.images import catalogues, reading
 from incus_actors.drivers.images.catalogues import Catalogues

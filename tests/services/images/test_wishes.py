@@ -13,7 +13,7 @@ from incus_actors.model.images import ImageSource, ImagesPost
 from incus_actors.services.images.images import Upload
 
 from .test_publish import ROOT, publish
-from .test_remotes import machine, pytestmark, server, tls
+from .test_remotes import copied, ignore, machine, offer, pytestmark, server, tls
 
 __all__ = ["machine", "pytestmark", "server", "tls"]
 
@@ -40,3 +40,11 @@ async def test_pushed(machine):
     for wrong in ({"expires_at": "soon"}, {"profiles": ["soon"]}):
         with pytest.raises(ApiError, match="soon"):
             await requests.create("default", ImagesPost(source=source, **wrong), None, ROOT)
+
+
+@pytest.mark.parametrize("posts", [(WISHED, {}), ({}, WISHED)])
+async def test_fetched_also_if_it_is_here_already(machine, server, tls, posts):
+    fingerprint, filename = offer(server.root.parent), posts[0].get("filename", "incus.tar.xz")
+    for fields in posts:
+        await machine.image_service.remotes.add("default", copied(server, tls, **fields), ignore, confined=False)
+    assert shown(machine, fingerprint) == WISHED | {"filename": filename}

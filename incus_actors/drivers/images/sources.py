@@ -8,7 +8,7 @@ never say that an image is what its server called it: whoever stores it compares
 from __future__ import annotations
 
 import secrets
-from collections.abc import AsyncIterator, Callable, Mapping
+from collections.abc import AsyncIterator, Callable, Mapping, Sequence
 from contextlib import AbstractAsyncContextManager, asynccontextmanager, nullcontext
 from typing import Any, Final
 from urllib.parse import quote, urlencode
@@ -237,13 +237,15 @@ class RemoteImages:
                 _counted(form.part("rootfs", "rootfs.img"), count("rootfs")),
             )
 
-    async def push(self, files: ImageFiles, target: ImageOrigin, told: Told) -> None:
+    async def push(self, files: ImageFiles, target: ImageOrigin, told: Told, profiles: Sequence[str] = ()) -> None:
         """Bring an image to a server that has given `target.secret` for it; returns when it is registered there. Raises
         ApiError."""
         way, url, boundary = _way(target), f"{target.server.rstrip('/')}/1.0/images", secrets.token_hex(16)
         split = files.rootfs_file is not None
         kind = f"multipart/form-data; boundary={boundary}" if split else "application/octet-stream"
         headers = {"Content-Type": kind, "X-Incus-secret": target.secret, "X-Incus-fingerprint": files.fingerprint}
+        if profiles:
+            headers["X-Incus-profiles"] = urlencode([("profile", name) for name in profiles])
         body = _counted(_body(files, boundary), lambda done: told("image", done, files.size_bytes))
         async with self._web.response(url, way, headers=headers, data=body) as response:
             answer = _envelope(await response.content.read(_OBJECT_BYTES_MAX), url)

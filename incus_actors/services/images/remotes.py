@@ -188,6 +188,7 @@ class RemoteImageService:
                 files,
                 target,
                 lambda part, done, total: told(part, done, total, int(done / max(loop.time() - began, 1e-3))),
+                post.profiles,
             )
 
     async def refresh(self, record: ImageRecord, source: ImageUpdateSource, report: Report) -> bool:

@@ -106,10 +106,12 @@ async def test_an_image_is_pushed(sites: list[Site]) -> None:
     refused = await here.ask("POST", f"/1.0/images/{fingerprint}/export", push)
     assert refused["err"] == "not authorized"
     push["secret"] = token["metadata"]["secret"]
-    done = await here.ask("POST", f"/1.0/images/{fingerprint}/export", push)
+    await there.machine.execute("INSERT INTO profiles (name, description, project_id) VALUES ('p&q', '', 1)")
+    done = await here.ask("POST", f"/1.0/images/{fingerprint}/export", {**push, "profiles": ["p&q"]})
     assert (done["status"], done["err"]) == ("Success", "")
     (image,) = there.machine.image_service.list_images("default")
     assert (image.fingerprint, image.public, [alias.name for alias in image.aliases]) == (fingerprint, True, ["a"])
+    assert image.profiles == ["p&q"]
     again = await here.ask("POST", f"/1.0/images/{fingerprint}/export", push)  # it opens once
     assert again["err"] == "not authorized"
 

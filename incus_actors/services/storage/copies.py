@@ -10,11 +10,13 @@ import asyncio
 from collections.abc import AsyncIterator, Awaitable, Callable, Sequence
 
 from msgspec import Struct
+from msgspec.structs import replace
 
 from incus_actors.actors.instances.disks import check_same
 from incus_actors.actors.storage.messages import CopyVolume, ReceiveVolume
 from incus_actors.actors.storage.plans import renaming
 from incus_actors.drivers.storage import backup_files
+from incus_actors.drivers.storage.sizes import own_size
 from incus_actors.drivers.storage.volume_frames import Unpacking
 from incus_actors.errors import BadRequestError, MemberError, NotFoundError
 from incus_actors.model import config_keys
@@ -99,6 +101,12 @@ class VolumeCopyService:
         copy = self._find(project, post.source, caller)
         if copy.source.id == target.id or copy.source.content != target.content:
             raise BadRequestError("A volume can only be refreshed from another one of the same content type")
+        spec = tools.spec(target)
+        coming = replace(spec, config=(copy.snapshot or copy.source).config)
+        if spec.is_disk and 0 < own_size(spec) < own_size(coming):  # before any of its snapshots makes way
+            raise MemberError(
+                f'Volume "{target.name}" is smaller than its source', status=400, remedy='give it a larger "size"'
+            )
         name = "" if copy.snapshot is None else copy.snapshot.name
         bring = self._refreshes.files.of(copy.source, name, counter(target.name, report))
         snapshots: Sequence[SnapshotRow] | None = None if name or post.source.volume_only else copy.snapshots

@@ -8,7 +8,7 @@ import pytest
 from instance_kit import ignore, until
 
 from incus_actors.errors import MemberError
-from incus_actors.model.volumes import SnapshotsPost, VolumePost, VolumePut
+from incus_actors.model.volumes import SnapshotsPost, VolumePost, VolumePut, VolumeSource, VolumesPost
 from incus_actors.state.queries import plans
 from incus_actors.state.queries import volumes as queries
 from incus_actors.tasks import spawn
@@ -69,3 +69,15 @@ async def test_a_restore_with_a_size_that_a_disk_cannot_get_restores_nothing(mac
     with pytest.raises(MemberError, match="cannot be shrunk"):
         await machine.volumes.life.update(at("v1"), VolumePut(restore="s0", config={"size": "1MiB"}))
     assert disk.read_bytes()[:3] == b"new"
+
+
+async def test_a_refresh_from_a_larger_disk_costs_no_snapshot(machine):
+    for name, size in (("v1", "1MiB"), ("v2", "2MiB")):
+        await machine.execute("UPDATE storage_volumes_snapshots SET creation_date = '2020-01-01T00:00:00Z'")
+        await make(machine, name, "block", size=size)
+        await machine.volumes.snapshots.create(at(name), SnapshotsPost(name="s0"))
+    post = VolumesPost(name="v1", source=VolumeSource(type="copy", name="v2", pool="local", refresh=True))
+    with pytest.raises(MemberError) as refused:
+        await machine.volumes.copies.refresh("local", "default", post, ignore)
+    assert machine.volumes.snapshots.names(at("v1")) == ["s0"]
+    assert "is smaller than its source" in str(refused.value)

@@ -8,10 +8,11 @@ from __future__ import annotations
 
 import contextlib
 import json
+import logging
 import os
 import re
 import time
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Final
 
@@ -19,6 +20,7 @@ from incus_actors.domain.disk_devices import DRIVES
 from incus_actors.drivers import processes
 from incus_actors.drivers.base import DriverError, InstanceSpec
 from incus_actors.drivers.lxc import device_notes, nat, nics
+from incus_actors.drivers.lxc.config import PAIRED
 from incus_actors.drivers.networks.network_helper import NetworkHelper
 from incus_actors.drivers.qemu.disks import disk_alone, is_directory, serial, speeds
 from incus_actors.drivers.qemu.domain import free_port, interface, memory_mib, processors
@@ -31,6 +33,8 @@ from incus_actors.errors import BadRequestError
 
 if TYPE_CHECKING:
     from xml.etree.ElementTree import Element
+
+_log = logging.getLogger(__name__)
 
 OUT_S: Final = 20.0
 _LIVE: Final = 1  #: VIR_DOMAIN_AFFECT_LIVE
@@ -192,15 +196,28 @@ class _Hands:
             raise
 
     async def take(self, name: str, nic: Device) -> None:
-        """The other way round."""
+        """The other way round. A machine that keeps the nic, or is frozen, loses its end on the host all the same."""
 
         def is_it(tag: Element) -> bool:
             target, mac = tag.find("target"), tag.find("mac")
             hwaddr = mac is not None and mac.get("address") == nic.get("hwaddr")
             return hwaddr or (target is not None and target.get("dev") == nic["host_name"])
 
-        await _out(self._hypervisor, self._spec, "interface", is_it)
+        try:
+            await _out(self._hypervisor, self._spec, "interface", is_it)
+        except DriverError as error:
+            if nic["nictype"] not in PAIRED:
+                raise
+            _log.warning("%s keeps nic %s, which leads nowhere from now on: %s", self._spec.name, name, error)
+            await self._hypervisor.with_domain(self._spec.disk_name, lambda domain: _close_taps(domain, is_it))
         await nics.remove_tap(self._helper, nic)
+
+
+def _close_taps(domain: Any, is_it: Callable[[Element], bool]) -> None:
+    """QEMU would ask one that is gone for packets without a pause."""
+    for alias in (alias for tag in filter(is_it, _tags(domain, "interface")) for alias in tag.iterfind("alias")):
+        with contextlib.suppress(DriverError):  # it has kept an earlier nic of this name, too
+            ask(domain, "netdev_del", {"id": f"host{alias.get('name')}"})
 
 
 def _tree(domain: Any) -> Element:
@@ -288,7 +305,8 @@ async def _out(hypervisor: Hypervisor, spec: InstanceSpec, kind: str, is_it: Any
         until = time.monotonic() + OUT_S
         found = [tag for tag in _tags(domain, kind) if is_it(tag)]
         # The guest is asked for these, and would give them up when it goes on: long after we have said that it keeps them
-        while any(tag.find("address[@type='pci']") is not None for tag in found) and domain.state()[0] == _PAUSED:
+        asked = kind == "disk" and any(tag.find("address[@type='pci']") is not None for tag in found)
+        while asked and domain.state()[0] == _PAUSED:
             if time.monotonic() > until - OUT_S / 2:
                 raise DriverError("A frozen virtual machine can't let go of the device", remedy="resume it first")
             time.sleep(0.05)  # it may only stand still for a snapshot

@@ -127,10 +127,16 @@ async def test_a_machine_has_what_it_was_given_and_hears_its_power_button(driver
         assert is_open(gone["source"]) == (rows is with_it)
     await driver.update_devices(spec)
 
-    # a frozen one is not asked for a nic: it would give it up later
+    # a frozen one is not asked for a disk: it would give it up later
+    await driver.update_devices(replace(spec, devices={**spec.devices, "gone": {**gone, "io.bus": "virtio-blk"}}))
     await driver.freeze(spec)
     with patch.object(hotplug, "OUT_S", 0), pytest.raises(DriverError, match="A frozen"):
-        await driver.update_devices(replace(spec, devices={**spec.devices, "eth0": {"type": "none"}}))
+        await driver.update_devices(spec)
+    await driver.unfreeze(spec)
+    await driver.update_devices(spec)
+
+    # nor does it keep the file of one that has come and gone
+    await driver.freeze(spec)
     await driver.update_devices(with_it)
     await driver.update_devices(spec)
     await driver.unfreeze(spec)
@@ -171,6 +177,11 @@ async def test_a_machine_has_what_it_was_given_and_hears_its_power_button(driver
     assert await said(driver, spec, "nproc") == "2\n"
     with pytest.raises(BadRequestError, match="only be taken from an emulated"):
         await driver.apply_limits(replace(spec, config={**spec.config, "limits.cpu": "1"}))
+
+    # a nic that it doesn't let go of leads nowhere
+    with patch.object(hotplug, "_out", side_effect=DriverError("kept")):
+        await driver.update_devices(replace(spec, devices={**spec.devices, "eth0": {"type": "none"}}))
+    assert host_interface(spec, "eth0").encode() not in subprocess.check_output(["ip", "link"])
 
     await driver.stop(spec, timeout_s=STOP_S)
     assert driver.status(spec) is RunStatus.STOPPED

@@ -6,7 +6,9 @@ that has the target; must never touch one that runs.
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Sequence
+import asyncio
+from collections.abc import Sequence
+from functools import partial
 from pathlib import Path
 
 from incus_actors.actors.host import Host, source_of
@@ -25,7 +27,7 @@ from incus_actors.services.instances.copies import taken_over
 from incus_actors.services.instances.snapshots import InstanceSnapshotService
 from incus_actors.services.instances.sources import find_source
 from incus_actors.services.progress import Report, counter
-from incus_actors.services.storage.refresh import VolumeFiles, differences, without_older
+from incus_actors.services.storage.refresh import VolumeFiles, differences, renamed_aside, without_older
 from incus_actors.state.queries import instances as queries
 from incus_actors.state.queries.instance_snapshots import InstanceSnapshotRow
 from incus_actors.state.queries.instances import InstanceRecord
@@ -85,26 +87,24 @@ class InstanceRefreshService:
         bring: Bring,
         caller: Caller | None = None,
     ) -> None:
-        """Do it; `snapshots` None: it keeps its own. Raises ApiError; then its files are what they were, but snapshots that the source
-        has made anew may have gone."""
+        """Do it; `snapshots` None: it keeps its own. Raises ApiError; then it is what it was."""
         here = transactions.still_theirs(target.id, target.node_id, target.project_id)
         self._host.check(here.guards, {"moved": NotFoundError("Instance not found")})  # its source may have taken long
         self.check(target)
         gone, new = ([], []) if snapshots is None else differences(self._snapshots.rows(target), snapshots)
         self._host.check(guards_of(taken_over(self._host, target, new)))
-        replaced = {one.name for one in new}
-        await self._drop(target, (one for one in gone if one.name in replaced))
-        details = {SNAPSHOTS: "/".join(one.name for one in new)}
-        with self._plans.new("instance.refresh", target.id, details) as plan:
-            await self._plans.begin(plan, here, plan_transactions.snapshots_alone(target.id))
-            try:
-                await self._plans.run(plan, Refresh(bring, lambda record: taken_over(self._host, record, new)))
-            except AskError as error:
-                raise MemberError(f"The copy of the instance was interrupted: {error}") from error
-        await self._drop(target, (one for one in gone if one.name not in replaced))
+        names = [one.name for one in new]
+        async with renamed_aside(gone, names, partial(self._snapshots.rename_row, target)):
+            with self._plans.new("instance.refresh", target.id, {SNAPSHOTS: "/".join(names)}) as plan:
+                await self._plans.begin(plan, here, plan_transactions.snapshots_alone(target.id))
+                try:
+                    await self._plans.run(plan, Refresh(bring, lambda record: taken_over(self._host, record, new)))
+                except AskError as error:
+                    raise MemberError(f"The copy of the instance was interrupted: {error}") from error
+                except asyncio.CancelledError:
+                    await self._plans.settle("instance", target.id)
+                    raise
+        for one in gone:
+            await self._snapshots.delete_row(target, one)
         source = source_of(target.project, target.name)
         self._host.lifecycle("instance-updated", source, project=target.project, caller=caller, name=target.name)
-
-    async def _drop(self, target: InstanceRecord, snapshots: Iterable[InstanceSnapshotRow]) -> None:
-        for snapshot in snapshots:
-            await self._snapshots.delete_row(target, snapshot)

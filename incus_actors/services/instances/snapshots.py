@@ -231,7 +231,11 @@ class InstanceSnapshotService:
         """Give it another name. Raises ApiError."""
         record = self._life.record(project, name)
         snapshot_plans.check_no_plan(self._host, record.id)
-        found = self._row(record, snapshot)
+        await self.rename_row(record, self._row(record, snapshot), new)
+        self._tell("instance-snapshot-renamed", record, new, caller, old_name=f"{name}/{snapshot}")
+
+    async def rename_row(self, record: InstanceRecord, found: InstanceSnapshotRow, new: str) -> None:
+        """Give files and rows of a snapshot of this member another name. Raises ApiError."""
         await self._host.check_new_snapshot(
             self._host.volume_of(record), new, [row.name for row in self.rows(record, whole=False)]
         )
@@ -239,7 +243,6 @@ class InstanceSnapshotService:
             free = plan_transactions.instance_snapshot_names(record.id).free(new)
             await self._plans.begin(plan, transactions.still_there(found.id), plan_transactions.alone(record.id), *free)
             await self._run(plan)
-        self._tell("instance-snapshot-renamed", record, new, caller, old_name=f"{name}/{snapshot}")
 
     def check_delete(self, project: str, name: str, snapshot: str) -> None:
         """Raise NotFoundError before the operation begins."""

@@ -6,7 +6,11 @@ and services/instances/refresh.py on the member that has the target. Only what d
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable
+import asyncio
+import contextlib
+import logging
+from collections.abc import AsyncIterator, Awaitable, Callable, Collection, Iterable
+from functools import partial
 from pathlib import Path
 from typing import Any, Protocol, TypeVar
 
@@ -16,12 +20,13 @@ from incus_actors.actors.storage.messages import Bring
 from incus_actors.actors.storage.plans import SNAPSHOTS, Refresh
 from incus_actors.drivers import rsync
 from incus_actors.drivers.rsync import Wire
-from incus_actors.errors import MemberError, NotFoundError
+from incus_actors.errors import ApiError, MemberError, NotFoundError
 from incus_actors.model.transaction import guards_of
 from incus_actors.services.storage.snapshots import VolumeSnapshotService
 from incus_actors.services.storage.streams import VolumeFetcher
 from incus_actors.services.storage.volume_tools import NOT_FOUND, VolumeTools
 from incus_actors.state.queries import volumes as queries
+from incus_actors.state.queries.instance_snapshots import InstanceSnapshotRow
 from incus_actors.state.queries.volumes import SnapshotRow, VolumeRow
 from incus_actors.state.transactions import volumes as transactions
 from incus_actors.state.transactions.plans import volume_snapshots_alone
@@ -44,7 +49,10 @@ class Dated(Protocol):
 
 Old = TypeVar("Old", bound=Dated)
 New = TypeVar("New", bound=Dated)
+_log = logging.getLogger(__name__)
+
 T = TypeVar("T")
+Row = TypeVar("Row", SnapshotRow, InstanceSnapshotRow)
 
 
 class VolumeFiles:
@@ -159,6 +167,28 @@ def since_latest(offered: Iterable[T], is_here: Callable[[T], bool], when: Calla
     return [one for one in everything if latest is None or is_here(one) or when(one) >= latest]
 
 
+@contextlib.asynccontextmanager
+async def renamed_aside(
+    gone: Iterable[Row], coming: Collection[str], rename: Callable[[Row, str], Awaitable[None]]
+) -> AsyncIterator[None]:
+    """Call snapshots "replaced-ID" whose names are `coming` in the block; they get their own back if that fails. After a crash they keep the
+    other one, until the next refresh removes them."""
+    aside = []
+    try:
+        for one in gone:
+            if one.name in coming:
+                await rename(one, f"replaced-{one.id}")
+                aside.append(one)
+        yield
+    except (ApiError, asyncio.CancelledError):
+        for one in aside:
+            try:
+                await rename(one, one.name)
+            except ApiError as error:
+                _log.warning('snapshot "%s" stays "replaced-%d": %s', one.name, one.id, error)
+        raise
+
+
 class VolumeRefreshService:
     """Works on the member that has the target."""
 
@@ -185,7 +215,7 @@ class VolumeRefreshService:
         self, row: VolumeRow, snapshots: Iterable[SnapshotRow | NewSnapshot] | None, bring: Bring
     ) -> None:
         """Bring a volume of this member up to date; `snapshots` None: it keeps its own. Raises NotFoundError, BadRequestError, MemberError,
-        DriverError; then it is what it was, except for snapshots that the source has no more or has made anew."""
+        DriverError; then it is what it was."""
         now = queries.by_id(self._tools.host.database(), row.id)  # its source may have taken long
         if now is None or not now.is_where(row):
             raise NotFoundError(NOT_FOUND)
@@ -203,14 +233,15 @@ class VolumeRefreshService:
             row, (NewSnapshot(one.name, one.description, one.created_at, one.expires_at, one.config) for one in new)
         )
         tools.host.check(guards_of(rows))
-        replaced = {one.name for one in new}
+        names = [one.name for one in new]
+        async with renamed_aside(gone, names, partial(self._snapshots.rename_row, row)):
+            with tools.plans.new("volume.refresh", row.id, {SNAPSHOTS: "/".join(names)}) as plan:
+                here = transactions.still_here(row.id, tools.host.member_id())
+                await tools.commit(plan.in_(here, volume_snapshots_alone(row.id)))
+                try:
+                    await tools.plans.run(plan, Refresh(bring, rows))
+                except asyncio.CancelledError:
+                    await tools.plans.settle("volume", row.id)
+                    raise
         for one in gone:
-            if one.name in replaced:
-                await self._snapshots.delete_row(row, one)
-        with tools.plans.new("volume.refresh", row.id, {SNAPSHOTS: "/".join(one.name for one in new)}) as plan:
-            here = transactions.still_here(row.id, tools.host.member_id())
-            await tools.commit(plan.in_(here, volume_snapshots_alone(row.id)))
-            await tools.plans.run(plan, Refresh(bring, rows))
-        for one in gone:
-            if one.name not in replaced:
-                await self._snapshots.delete_row(row, one)
+            await self._snapshots.delete_row(row, one)

@@ -180,14 +180,19 @@ class VolumeSnapshotService:
                 f'Storage volume "{row.name}/{name}" in project "{row.project}" of type "{row.type}" does not exist on'
                 f' pool "{row.pool}": {NOT_ON_MEMBER}'
             ) from None
-        if any(other.name == new for other in self._tools.snapshots(row)):
+        await self.rename_row(row, found, new)
+        tools.lifecycle("storage-volume-snapshot-renamed", row, caller, suffix=f"/snapshots/{new}", old_name=name)
+
+    async def rename_row(self, row: VolumeRow, found: SnapshotRow, new: str) -> None:
+        """Give files and row of a snapshot of this member another name. Raises ApiError."""
+        tools = self._tools
+        if any(other.name == new for other in tools.snapshots(row)):
             raise ConflictError(f'Snapshot "{new}" already in use')
         await tools.host.check_new_snapshot(tools.spec(row), new, ())
         with tools.plans.new("volume_snapshot.rename", found.id, {NAME: new}) as plan:
             here = transactions.still_here(row.id, tools.host.member_id())
             await tools.commit(plan.in_(here, volume_stays(row.id), *volume_snapshot_names(row.id).free(new)))
             await tools.run(plan)
-        tools.lifecycle("storage-volume-snapshot-renamed", row, caller, suffix=f"/snapshots/{new}", old_name=name)
 
     def check_delete(self, address: VolumeAddress, name: str) -> None:
         """Raise NotFoundError, BadRequestError for an instance's, before the operation begins."""

@@ -12,6 +12,7 @@ from instance_kit import machines, served, until
 from incus_actors.actors.instances import snapshot_plans
 from incus_actors.drivers import rsync
 from incus_actors.drivers.base import DriverError, RunStatus
+from incus_actors.model.instances import InstanceSnapshotsPost
 from incus_actors.state.queries import plans as plan_queries
 
 pytestmark = pytest.mark.skipif(os.geteuid() != 0, reason="unpacks images with owners: run as root")
@@ -220,16 +221,19 @@ async def test_a_refresh_that_fails_leaves_what_was_there(machine, api, monkeypa
 
 
 async def test_a_refresh_has_its_way_back_until_the_rows_say_that_it_is_done(machine, api, monkeypatch):
-    """One that failed at its very end was "undone", and its target had lost its own files."""
+    """One that failed at its very end was "undone", and its target had lost its own files, and the snapshot whose name its source had, too."""
     assert (await api("POST", ALL, copy_of("c1", "c2")))[0] == 200
     (machine.volume("c1") / "rootfs/etc/content").write_text("later")
+    await machine.instances.snapshots.create("default", "c2", InstanceSnapshotsPost(name="s"))
+    await machine.execute("UPDATE instances_snapshots SET creation_date = '2020-01-01T00:00:00Z'")
+    await machine.instances.snapshots.create("default", "c1", InstanceSnapshotsPost(name="s"))
     with monkeypatch.context() as patch:
         patch.setattr(snapshot_plans, "last_portion", AsyncMock(side_effect=DriverError("no rows")))
         assert (await api("POST", ALL, refresh_of("c1", "c2")))[1]["err"] == "no rows"
-    assert contents(machine, "c2") == "x"
+    assert contents(machine, "c2") == contents(machine, "c2", "s") == "x"
     assert (await api("POST", ALL, refresh_of("c1", "c2")))[0] == 200
-    assert contents(machine, "c2") == "later"
-    assert not (machine.volume("c2").parent.parent / "containers-snapshots/c2").exists()
+    assert contents(machine, "c2") == contents(machine, "c2", "s") == "later"
+    assert len(list((machine.volume("c2").parent.parent / "containers-snapshots/c2").iterdir())) == 1
 
 
 async def test_a_refresh_from_another_member(tmp_path):

@@ -8,7 +8,7 @@ import os
 from contextlib import asynccontextmanager
 
 import pytest
-from instance_kit import ignore, machines, until
+from instance_kit import ignore, machines
 
 from incus_actors.drivers.base import RunStatus
 from incus_actors.drivers.storage.specs import PoolSpec
@@ -257,7 +257,7 @@ async def test_no_snapshots_come_to_a_project_that_forbids_them(machine):
 async def test_from_another_member(tmp_path):
     async with machines(tmp_path, 2, clustered=True) as (one, two):
         await make(one)
-        await until(lambda: listed(two.volumes.life, "local", "default"))
+        await two.host.certain()  # as every request does
 
         def instance_of(name):
             source = VolumeSource(name=name, type="copy", pool="local", location="node1")

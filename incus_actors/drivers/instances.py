@@ -6,6 +6,7 @@ Owns the choice for each call; given to the actors as `Host.driver`. Must know n
 from __future__ import annotations
 
 import asyncio
+import logging
 from collections.abc import AsyncIterator, Callable, Mapping, Sequence
 from contextlib import AbstractAsyncContextManager, asynccontextmanager
 from pathlib import Path
@@ -30,11 +31,13 @@ from incus_actors.drivers.base import (
 )
 from incus_actors.drivers.qemu.display import Display
 from incus_actors.drivers.qemu.driver import QemuDriver
-from incus_actors.errors import BadRequestError, NotImplementedHereError
+from incus_actors.errors import UNREADABLE, BadRequestError, NotImplementedHereError
 
 if TYPE_CHECKING:
     from incus_actors.drivers.file_access import Command, FileHelper
     from incus_actors.drivers.measured import Measured
+
+_log = logging.getLogger(__name__)
 
 
 class InstanceDrivers:
@@ -105,6 +108,9 @@ class InstanceDrivers:
             return await self.of(spec.type).start(spec)
         except OSError as error:  # as of a full disk: without an answer the plan that starts it would never end
             raise DriverError(f'Failed to start instance "{spec.name}": {error.strerror or error}') from error
+        except UNREADABLE as error:  # nor if something in its files is not what we have thought of
+            _log.exception("the start of %s has met a defect", spec.disk_name)
+            raise DriverError(f'Failed to start instance "{spec.name}": {error!r}') from error
 
     async def stop(
         self, spec: InstanceSpec, *, timeout_s: float = -1, force: bool = False, hurry: bool = False

@@ -175,13 +175,17 @@ async def test_in_a_pool_that_members_share_only_the_rows_change(pair, monkeypat
         assert (await api("GET", f"{ONE}/snapshots"))[1] == ["/1.0/instances/c1/snapshots/s1"]
 
 
-async def test_a_start_that_fails_there_is_told_and_the_instance_is_there(pair):
+@pytest.mark.parametrize(
+    ("failure", "told"),
+    [(DriverError("no cgroup"), "no cgroup"), (ValueError(), 'Failed to start instance "c1": ValueError()')],
+)
+async def test_a_start_that_fails_there_is_told_and_the_instance_is_there(pair, failure, told):
     first, second = pair
     await first.create("c1", start=True)
-    second.driver.fail["start"] = DriverError("no cgroup")
+    second.driver.fail["start"] = failure
     async with served(first) as api:
         status, operation = await api("POST", f"{ONE}?target=node2", {"migration": True})
-    assert (status, operation["err"]) == (400, "no cgroup")
+    assert (status, operation["err"]) == (400, told)
     assert location(first) == 2
     await settled(first, second)
 

@@ -50,6 +50,7 @@ from incus_actors.services.storage.volume_rules import (
 )
 from incus_actors.services.storage.volume_tools import EXISTS, VolumeAddress, VolumeTools
 from incus_actors.services.urls import url_of
+from incus_actors.state.queries import plans as plan_queries
 from incus_actors.state.queries import volumes as queries
 from incus_actors.state.queries.volumes import SnapshotRow, Uses, VolumeRow
 from incus_actors.state.transactions import plans as plan_transactions
@@ -247,7 +248,7 @@ class VolumeService:
             self._tools.check_custom(address.type)
 
         async def attempt() -> VolumeRow:
-            row = self._tools.find_here(address)
+            row = await self._grown(address)
             if expect is not None:
                 expect(editable(_shown(row, Uses())))
             if put.restore and put.config is None:
@@ -272,6 +273,16 @@ class VolumeService:
             self._tools.lifecycle("storage-volume-restored", changed, caller, snapshot=put.restore)
         if not put.restore or put.config is not None:
             self._tools.lifecycle("storage-volume-updated", changed, caller)
+
+    async def _grown(self, address: VolumeAddress) -> VolumeRow:
+        """Return a volume when no plan of an earlier request is left that could give it that one's size after ours. Raises ApiError."""
+        tools = self._tools
+        row = tools.find_here(address)
+        plan = plan_queries.about(tools.host.database(), "volume", row.id)
+        if plan is None or plan.kind != "volume.grow":
+            return row
+        await tools.plans.finish("volume", row.id)
+        return tools.find_here(address)
 
     def _checked(self, row: VolumeRow, config: dict[str, str], unset: list[str]) -> Transaction:
         """Return what must be in the transaction that gives a volume this config. Raises MemberError."""

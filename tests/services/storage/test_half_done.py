@@ -81,3 +81,27 @@ async def test_a_refresh_from_a_larger_disk_costs_no_snapshot(machine):
         await machine.volumes.copies.refresh("local", "default", post, ignore)
     assert machine.volumes.snapshots.names(at("v1")) == ["s0"]
     assert "is smaller than its source" in str(refused.value)
+
+
+async def test_growing_that_was_given_up_does_not_overtake_the_next_change(machine, monkeypatch):
+    """The volume had the large quota for good, and its project counted the small one."""
+    await make(machine, size="2MiB")
+    life, consensus, sizes = machine.volumes.life, machine.server.consensus, []
+    propose = consensus.propose
+
+    async def limit(_pool, _path, size):
+        sizes.append(size >> 20)
+        await until(lambda: size > 1 << 20 or not any(plan.step == "" for plan in plans.plans(machine.database)))
+
+    async def hung_up(*given, **more):
+        monkeypatch.setattr(consensus, "propose", propose)
+        await propose(*given, **more)
+        raise asyncio.CancelledError
+
+    monkeypatch.setattr(machine.storage, "limit", limit)
+    monkeypatch.setattr(consensus, "propose", hung_up)
+    with pytest.raises(asyncio.CancelledError):
+        await life.update(at("v1"), VolumePut(config={"size": "900MiB"}))
+    await life.update(at("v1"), VolumePut(config={"size": "1MiB"}))
+    await until(lambda: not plans.plans(machine.database))
+    assert (life.get(at("v1")).config["size"], sizes[-1]) == ("1MiB", 1)

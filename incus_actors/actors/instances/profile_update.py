@@ -20,13 +20,15 @@ from incus_actors.state.queries.instances import InstanceRecord
 _log = logging.getLogger(__name__)
 
 Device = Mapping[str, str]
+Apply = Callable[[InstanceRecord], Awaitable[None]]
 
 
 class ProfileUpdate:
-    """Of one instance. `apply` makes limits and devices of the running instance those of a record."""
+    """Of one instance. `apply` makes limits and devices of the running instance those of a record, `plug` the devices alone."""
 
-    def __init__(self, host: Host, apply: Callable[[InstanceRecord], Awaitable[None]]) -> None:
+    def __init__(self, host: Host, apply: Apply, plug: Apply) -> None:
         self._host = host
+        self._plug = plug
         self._apply = apply
         self._given: InstanceRecord | None = None
         self._certain = False  #: whether it was given just that
@@ -82,34 +84,44 @@ class ProfileUpdate:
     async def _one_by_one(
         self, before: InstanceRecord, after: InstanceRecord, changed: list[str], error: ApiError
     ) -> None:
-        kept = dict(before.expanded_devices)
+        """The devices first, with the keys that it has: a limit that it can't take is no reason to keep one. Raises ApiError for that."""
+        kept, keys = dict(before.expanded_devices), _settings(before)[0]
+        volatile = {key: value for key, value in after.expanded_config.items() if key.startswith("volatile.")}
+        meanwhile = replace(after, expanded_config={**keys, **volatile})
+        only_devices = self._certain and keys == _settings(after)[0]
         for name in changed:
             attempt = {other: device for other, device in kept.items() if other != name}
             device = after.expanded_devices.get(name, {})
             if device:
                 attempt[name] = dict(device)
             try:
-                if len(changed) == 1:
+                if len(changed) == 1 and only_devices:
                     raise error
-                await self._take(_with(after, kept), _with(after, attempt))
+                limits = bool(device) or self._certain  # else those that it was found with may be what it can't take
+                await self._take(_with(meanwhile, kept), _with(meanwhile, attempt), limits=limits)
             except ApiError as refusal:
                 _log.warning("instance %s can't be given device %s: %s", after.name, name, refusal)
                 self._refused[name] = device, str(refusal)
             else:
                 kept = attempt
-        if kept == before.expanded_devices and _settings(before)[0] != _settings(after)[0]:
+        self._given = _with(meanwhile, kept)
+        if not self._certain:
+            check_allowed(self._host, _with(after, kept))
+        if not only_devices:
             await self._apply(_with(after, kept))
         self._given, self._certain = _with(after, kept), True
 
-    async def _take(self, before: InstanceRecord, after: InstanceRecord) -> None:
+    async def _take(self, before: InstanceRecord, after: InstanceRecord, *, limits: bool = True) -> None:
         """Go from one to the other, or stay. Raises ApiError."""
-        await check(self._host, before, after)
+        apply = self._apply if limits else self._plug
+        if not (self._certain and _only_loses(before, after)):  # what it keeps may have been forbidden since
+            await check(self._host, before, after)
         try:
             with nics.plugging(self._host, before, after):
-                await self._apply(after)
+                await apply(after)
         except ApiError:
             try:
-                await self._apply(before)
+                await apply(before)
             except ApiError as again:
                 _log.warning("instance %s is not as it was before a failed change: %s", before.name, again)
             raise
@@ -132,6 +144,11 @@ async def check_stopped(host: Host, record: InstanceRecord, names: Iterable[str]
 def _settings(record: InstanceRecord) -> tuple[Mapping[str, str], Mapping[str, Device]]:
     config = {key: value for key, value in record.expanded_config.items() if not key.startswith("volatile.")}
     return config, record.expanded_devices
+
+
+def _only_loses(before: InstanceRecord, after: InstanceRecord) -> bool:
+    (old, had), (new, has) = _settings(before), _settings(after)
+    return old == new and all(had.get(name) == device for name, device in has.items())
 
 
 def _with(record: InstanceRecord, devices: Mapping[str, dict[str, str]]) -> InstanceRecord:

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import logging
 from collections.abc import Awaitable, Callable, Sequence
+from functools import partial
 
 from msgspec.structs import replace
 
@@ -49,7 +50,7 @@ class Updates:
         self._host = host
         self._undecided = undecided
         self._system = system
-        self.profiles = ProfileUpdate(host, self._follow)
+        self.profiles = ProfileUpdate(host, self._follow, partial(self._follow, limits=False))
         self.missed_profiles = False  #: they have changed while it was being stopped
 
     def found(self, record: InstanceRecord) -> None:
@@ -179,14 +180,15 @@ class Updates:
         if keys := held_keys(self._host, record):
             await self._host.commit(transactions.set_keys(record.id, record.node_id, keys))
 
-    async def _follow(self, record: InstanceRecord) -> None:
+    async def _follow(self, record: InstanceRecord, *, limits: bool = True) -> None:
         """Make limits and devices of a running instance those of `record`. Raises ApiError."""
         for volume in disks.volumes_of(self._host, record.project, record.expanded_devices):
             await self._system().ref(STORAGE_PATH).ask(ActivateVolume(volume), deadline_s=60)
         await nics.networks_ready(self._host, self._system(), record)
         spec = self._host.spec(record)
         with disks.giving(self._host, record):
-            await self._host.driver.apply_limits(spec)
+            if limits:
+                await self._host.driver.apply_limits(spec)
             await self._host.leases.expect(record.id, spec)
             await self._host.driver.update_devices(spec)
 
@@ -244,9 +246,11 @@ class Updates:
                 await self._note_held(record)
                 return problem
             record = await nics.with_volatile(self._host, self._system(), record)
-            await self.profiles.follow(record)
+            try:
+                await self.profiles.follow(record)
+            finally:  # it has its devices, also if it can't take a limit
+                await self._note_nics(self.profiles.wanted(record))
             self._host.guests.changed(record)
-            await self._note_nics(self.profiles.wanted(record))
             await self._note_held(record)
         except ApiError as error:
             _log.warning("instance %d doesn't follow its profiles: %s", instance_id, error)

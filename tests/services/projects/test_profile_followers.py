@@ -249,3 +249,36 @@ async def test_changes_of_an_instance_and_a_profile_do_not_take_its_root_disk_to
         with pytest.raises(ApiError, match="root disk"):
             await second()
         assert "root" in life.record("default", "c1").expanded_devices
+
+
+@pytest.mark.parametrize("case", ["together", "later", "next daemon", "forbidden"])
+async def test_a_device_goes_whatever_else_the_instance_cannot_take(tmp_path, monkeypatch, case):
+    async def apply_limits(spec):
+        if "limits.memory" in spec.config:
+            raise DriverError("it uses more")
+
+    async def change(*names, **config):
+        put = ProfilePut(config=config, devices={name: devices[name] for name in ("root", *names)})
+        await profiles.update("default", "default", put)
+
+    async with machines(tmp_path) as (machine,):
+        profiles, less = service(machine), {"limits.memory": "64MiB"}
+        await machine.create("c1", source=InstanceSource(type="none"), start=True)
+        await patch(machine, a=disk("/tmp", "/a"), b=disk("/tmp", "/b"))
+        devices = profiles.get("default", "default").devices
+        monkeypatch.setattr(machine.driver, "apply_limits", apply_limits)
+        if case == "forbidden":
+            machine.driver.fail["update_devices"] = DriverError("it keeps it")
+            with pytest.raises(MemberError, match="it keeps it"):
+                await change("b")
+            await machine.execute("INSERT INTO projects_config (project_id, key, value) VALUES (1, 'restricted', '1')")
+            await change()
+        else:
+            if case != "together":
+                with pytest.raises(MemberError, match="it uses more"):
+                    await change("a", "b", **less)
+            if case == "next daemon":
+                await machine.restart()
+            with pytest.raises(MemberError, match="it uses more"):
+                await change("a", **less)
+        assert sorted(machine.driver.devices["c1"]) == ["a", "root"]

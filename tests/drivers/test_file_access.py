@@ -198,3 +198,22 @@ async def test_a_push_that_does_not_fit_says_so_and_ends(lxc_machine):
     with pytest.raises(DriverError, match="no space left on device"):
         await file_access.write(helper, new, endless())
     await helper.close()
+
+
+async def test_an_owner_that_the_instance_has_not_changes_nothing(lxc_machine):
+    spec = await lxc_machine.create("f7")
+    await write(lxc_machine, spec, b"old", path="/root/a")
+    for path, owner in (("/root/a", {"uid": 4_000_000_000}), ("/root/b", {"gid": 4_000_000_000})):
+        with pytest.raises(DriverError) as refused:
+            await write(lxc_machine, spec, b"new", path=path, **owner)
+    assert {path.name: path.read_text() for path in (spec.rootfs / "root").glob("[ab]")} == {"a": "old"}
+    assert "no such user or group" in str(refused.value)
+
+
+async def test_a_new_secret_is_closed_while_it_comes(lxc_machine):
+    spec = await lxc_machine.create("f8")
+    helper = await lxc_machine.driver.files(spec, "put", new_fields(NewFile(path="/key", mode=0o600)))
+    await helper.ask()
+    mode = (spec.rootfs / "key").stat().st_mode
+    await helper.close()
+    assert mode == 0o100600

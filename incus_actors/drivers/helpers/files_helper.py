@@ -185,6 +185,19 @@ def get(control: socket.socket, one: dict[str, str]) -> None:
         control.sendall(data)
 
 
+def check_owner(uid: int, gid: int) -> None:
+    """Raise OSError unless the instance's id map has both: tried on a pipe, before a file has lost its content."""
+    ends = os.pipe()
+    try:
+        os.fchown(ends[0], uid, gid)
+    except OSError as error:
+        if error.errno == errno.EINVAL:
+            raise OSError(errno.EINVAL, "there is no such user or group in the id map of the instance") from None
+    finally:
+        for end in ends:
+            os.close(end)
+
+
 def put(control: socket.socket, one: dict[str, str]) -> None:
     """Make a directory, a link, or a file of what follows until the end."""
     path = sftp_server.rooted(os.fsencode(one["path"]))
@@ -193,19 +206,23 @@ def put(control: socket.socket, one: dict[str, str]) -> None:
         os.symlink(os.fsencode(one["target"]), path)
         send(control.fileno(), done="1")
         return
+    uid, gid = (int(one[name]) if one[name] else (0 if new else -1) for name in ("uid", "gid"))
+    if owned := (uid, gid) != (-1, -1) and one["owner"] != "single":
+        check_owner(uid, gid)
     if one["type"] == "directory":
         if new:
             os.mkdir(path, 0o755)
     else:
         flags = os.O_APPEND if one["write"] == "append" else os.O_TRUNC
-        descriptor = sftp_server.open_plain(path, os.O_WRONLY | os.O_CREAT | flags)
+        descriptor = sftp_server.open_plain(
+            path, os.O_WRONLY | os.O_CREAT | flags, int(one["mode"] or "644", 8) & 0o644
+        )
         send(control.fileno(), ready="1")
         while data := control.recv(CHUNK_BYTES):
             while data:
                 data = data[os.write(descriptor, data) :]
         os.close(descriptor)
-    uid, gid = (int(one[name]) if one[name] else (0 if new else -1) for name in ("uid", "gid"))
-    if (uid, gid) != (-1, -1) and one["owner"] != "single":
+    if owned:
         os.chown(path, uid, gid)
     if one["mode"]:
         os.chmod(path, int(one["mode"], 8))

@@ -168,9 +168,11 @@ class ProfileService:
             return row.id, {one for one in names if row.devices.get(one) != devices.get(one)}
 
         changed = await until_unchanged(attempt)
-        if changed is not None:
-            await self._followers.follow(*changed)
-        self._tell("profile-updated", owner, name, caller)
+        try:
+            if changed is not None:
+                await self._followers.follow(*changed)
+        finally:  # it is saved, whatever they make of it
+            self._tell("profile-updated", owner, name, caller)
 
     def _disks(self, row: ProfileRow, layer: ProfileLayer) -> Transaction:
         """Return what notes how large root disks still are that the profile gives another size: their members change them after this."""

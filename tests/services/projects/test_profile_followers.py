@@ -80,6 +80,7 @@ async def test_what_fails_is_told_of_each_instance_and_the_change_is_kept(two):
         ' "/nonexistent" for disk "bad"\n'
     )
     assert "bad" in service(two[0]).get("default", "default").devices
+    assert two[1].events[-1][0] == "profile-updated"
     assert given(two) == [[], []]
     # It is told once, and keeps nothing else away.
     assert await patch(two[1], d=disk("/tmp", "/mnt/e")) == ""

@@ -46,6 +46,8 @@ from incus_actors.state.transactions import projects as transactions
 
 _NEW_FEATURES = ("features.images", "features.profiles", "features.storage.buckets", "features.storage.volumes")
 _FEATURES = (*_NEW_FEATURES, "features.networks", "features.networks.zones")
+#: What instances and profiles name: they would no longer find what they have borrowed from "default"
+_NAMED = ("features.networks", "features.profiles", "features.storage.volumes")
 
 
 class ProjectService:
@@ -171,8 +173,9 @@ class ProjectService:
             lost, changed = _feature_changes(row.config, config)
             if changed and name == queries.DEFAULT_PROJECT:
                 raise BadRequestError("You can't change the features of the default project")
-            if lost and not _empty(queries.entities(self._database, name)):
-                raise BadRequestError(f'Project feature "{lost[0]}" cannot be disabled on non-empty projects')
+            locked, how = lost or [one for one in changed if one in _NAMED], "disabled" if lost else "enabled"
+            if locked and not _empty(queries.entities(self._database, name)):
+                raise BadRequestError(f'Project feature "{locked[0]}" cannot be {how} on non-empty projects')
             project_guard.check_project(self._database, name, row.config, config)
             profiles = is_true(config.get("features.profiles"))
             await commit(
@@ -183,9 +186,9 @@ class ProjectService:
                     (row.description, row.config),
                     (description, config),
                     profiles=profiles if profiles != is_true(row.config.get("features.profiles")) else None,
-                    must_be_empty=bool(lost),
+                    must_be_empty=bool(locked),
                 ),
-                refusals={"not_empty": BadRequestError("Features cannot be disabled on non-empty projects")},
+                refusals={"not_empty": BadRequestError(f"Features cannot be {how} on non-empty projects")},
             )
 
         await until_unchanged(attempt)

@@ -4,11 +4,14 @@ from __future__ import annotations
 
 import os
 from typing import Any
+from unittest.mock import Mock
 
 import pytest
 from instance_kit import ignore, machines, until
 
+from incus_actors.errors import BadRequestError
 from incus_actors.model.instances import InstanceSource, InstancesPost
+from incus_actors.model.resources import ProjectPut
 from incus_actors.model.volumes import VolumesPost
 from incus_actors.services.projects.contents import ProjectContents
 from incus_actors.services.projects.projects import ProjectService
@@ -51,3 +54,20 @@ async def test_a_project_goes_with_all_that_it_has_and_nothing_else(tmp_path):
             pool = machine.server.directory / "storage-pools/local"
             assert not list(pool.glob("*/p_*")), "files of the project"
         assert first.volume("kept").exists()
+
+
+async def test_instances_keep_what_their_project_borrows(tmp_path):
+    """With volumes of its own the attached one was not found, and was nobody's in "default"."""
+    async with machines(tmp_path) as (machine,):
+        server, creator, nothing = machine.server, machine.instances.creator, Mock()
+        projects = ProjectService(
+            consensus=server.consensus, database=server.database, lifecycle=nothing, contents=nothing
+        )
+        await machine.execute("INSERT INTO projects (name, description) VALUES ('p', '')", topic="projects")
+        await machine.volumes.life.create("local", "p", VolumesPost(name="v", config={}))
+        disk = {"type": "disk", "pool": "local", "source": "v", "path": "/v"}
+        post = InstancesPost(name="c1", source=InstanceSource(type="none"), devices={"v": disk})
+        await creator.create(creator.check("p", post), ignore)
+        for feature in ("features.storage.volumes", "features.profiles", "features.networks"):
+            with pytest.raises(BadRequestError, match="cannot be enabled on non-empty projects"):
+                await projects.update("p", ProjectPut(config={feature: "true"}), patch=True)

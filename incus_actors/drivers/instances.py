@@ -108,7 +108,7 @@ class InstanceDrivers:
             return await self.of(spec.type).start(spec)
         except OSError as error:  # as of a full disk: without an answer the plan that starts it would never end
             raise DriverError(f'Failed to start instance "{spec.name}": {error.strerror or error}') from error
-        except UNREADABLE as error:  # nor if something in its files is not what we have thought of
+        except (*UNREADABLE, RecursionError) as error:  # nor if its files have what nobody has thought of
             _log.exception("the start of %s has met a defect", spec.disk_name)
             raise DriverError(f'Failed to start instance "{spec.name}": {error!r}') from error
 

@@ -31,9 +31,11 @@ from incus_actors.actors.storage.messages import (
 )
 from incus_actors.actors.storage.plans import added
 from incus_actors.domain.instance_config import SAVED
-from incus_actors.domain.instances import expand_devices, root_disk
+from incus_actors.domain.instances import expand_config, expand_devices, root_disk
 from incus_actors.drivers.base import RunStatus
+from incus_actors.drivers.qemu.memory import check_saved
 from incus_actors.drivers.storage.base import MOMENT
+from incus_actors.drivers.storage.pool_threads import on_pool
 from incus_actors.drivers.storage.sizes import own_size
 from incus_actors.drivers.storage.specs import VolumeSpec
 from incus_actors.errors import ApiError, BadRequestError, NotFoundError
@@ -202,6 +204,11 @@ class SnapshotPlans:
     async def _stop(self, work: Work) -> None:
         """Kill it: what it would still write is lost anyway."""
         await self._attached.check(work)
+        record, found = self._wanted(work)
+        if work.details.get(STATEFUL) and found is not None:  # its profiles don't go back
+            volume = self._host.volume_of(record)
+            async with self._host.storage[volume.pool.driver].readable(volume, found.name) as path:
+                await on_pool(check_saved, path, expand_config(record.layers, found.config))
         await ask_instance(self._system, work.subject_id, Settle())
         if self._runs(self._host.record(work.subject_id)):
             await ask_instance(self._system, work.subject_id, Stop(force=True, keep_power=True, by_plan=True))

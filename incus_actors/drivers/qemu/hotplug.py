@@ -86,6 +86,11 @@ def _disks(spec: InstanceSpec) -> dict[str, dict[str, str]]:
     }
 
 
+def lagging_disks(spec: InstanceSpec) -> list[str]:
+    """Return the names of the disks that a running machine has and is not to have, or the other way round."""
+    return sorted(_noted(spec)[0].keys() ^ _disks(spec).keys())
+
+
 async def resize(hypervisor: Hypervisor, spec: InstanceSpec) -> None:
     """Give a running machine the memory and the processors that it is to have now. Raises BadRequestError for more than it has room for, DriverError."""
     disks, was = _noted(spec)

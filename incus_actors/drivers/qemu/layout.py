@@ -66,14 +66,18 @@ def _port(device: Element) -> int:
     return 0 if address is None else int(address.get("bus", "0"), 0)
 
 
-def settle(domain: Element, layout: Layout) -> None:
-    """Put the devices of a definition where they were. Raises BadRequestError if it is a machine of another size."""
-    now = (int(domain.findtext("memory", "0")) << 10, _processors(domain))
-    if now != (layout.memory_kib, layout.processors):
+def check_size(layout: Layout, memory_mib: int, processors: int) -> None:
+    """Raise BadRequestError unless it is that of a machine of this size."""
+    if (memory_mib << 10, processors) != (layout.memory_kib, layout.processors):
         raise BadRequestError(
             f"Its saved state is that of a machine with limits.memory={layout.memory_kib >> 10}MiB and"
             f" limits.cpu={layout.processors}"
         )
+
+
+def settle(domain: Element, layout: Layout) -> None:
+    """Put the devices of a definition where they were. Raises BadRequestError if it is a machine of another size."""
+    check_size(layout, int(domain.findtext("memory", "0")), _processors(domain))
     kind, devices = domain.find("os/type"), domain.find("devices")
     fits = _MACHINE.fullmatch(layout.machine) and 0 < layout.ports <= _PORTS_MAX
     if kind is None or devices is None or not fits:

@@ -12,6 +12,7 @@ import os
 import stat
 import struct
 import time
+from collections.abc import Mapping
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Final
 
@@ -21,14 +22,15 @@ from incus_actors import lazy
 from incus_actors.drivers import commands
 from incus_actors.drivers.base import DriverError, InstanceSpec
 from incus_actors.drivers.processes import memory_total_bytes
-from incus_actors.drivers.qemu.layout import Layout, layout_of
+from incus_actors.drivers.qemu.layout import Layout, check_size, layout_of
 from incus_actors.drivers.qemu.monitor import ask
 from incus_actors.drivers.qemu.tree import read
 from incus_actors.drivers.storage.pool_threads import on_pool, open_on_pool
 from incus_actors.security.certificates import written_anew
 
 with lazy.imports():
-    from incus_actors.drivers.qemu.domain import memory_mib
+    from incus_actors.drivers.qemu.domain import memory_mib, processors
+    from incus_actors.drivers.qemu.hotplug import lagging_disks
 
 if TYPE_CHECKING:
     from incus_actors.drivers.qemu.hypervisor import Hypervisor
@@ -130,16 +132,24 @@ def _alone(file: int) -> int:
     return file
 
 
-def open_saved(volume: Path) -> tuple[Remembered, int] | None:
+def open_saved(volume: Path, mode: int = os.O_RDWR) -> tuple[Remembered, int] | None:
     """Return what is known of the memory in a volume, and a descriptor of that; None if there is none. Raises DriverError."""
     try:
         with os.fdopen(_opened(volume / KNOWN, os.O_RDONLY), "rb") as file:
             known = msgspec.json.decode(file.read(KNOWN_BYTES_MAX), type=Remembered)
-        return known, _alone(_opened(volume / FILE, os.O_RDWR))
+        return known, _alone(_opened(volume / FILE, mode))
     except FileNotFoundError:
         return None
-    except msgspec.MsgspecError as error:
+    except (msgspec.MsgspecError, RecursionError, UnicodeError) as error:
         raise DriverError("Its saved state is damaged") from error
+
+
+def check_saved(volume: Path, config: Mapping[str, str]) -> None:
+    """Raise BadRequestError, DriverError if a volume has memory that a machine with this config could not go on with."""
+    if found := open_saved(volume, os.O_RDONLY):  # it may be a snapshot
+        os.close(found[1])
+        count, _ = processors(config, os.cpu_count() or 1)
+        check_size(found[0].layout, memory_mib(config, memory_total_bytes()), count)
 
 
 async def save(hypervisor: Hypervisor, spec: InstanceSpec, keys: Path) -> None:
@@ -148,6 +158,9 @@ async def save(hypervisor: Hypervisor, spec: InstanceSpec, keys: Path) -> None:
     if (began_mib := found.layout.memory_kib >> 10) != memory_mib(spec.config, memory_total_bytes()):
         text = f"It was started with limits.memory={began_mib}MiB, and could not go on from its state with another"
         raise DriverError(text, remedy="set that again, or restart it first")
+    if names := await on_pool(lagging_disks, spec):
+        text = f'It has not followed the change of device "{names[0]}", and could not go on from its state'
+        raise DriverError(text, remedy="take that back, or restart it first")
     known = msgspec.json.encode(found)
     if len(known) > KNOWN_BYTES_MAX:
         raise DriverError("It has too many devices to be stopped with its memory")

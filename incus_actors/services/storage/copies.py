@@ -103,7 +103,7 @@ class VolumeCopyService:
             raise BadRequestError("A volume can only be refreshed from another one of the same content type")
         spec = tools.spec(target)
         coming = replace(spec, config=(copy.snapshot or copy.source).config)
-        if spec.is_disk and 0 < own_size(spec) < own_size(coming):  # before any of its snapshots makes way
+        if spec.is_disk and 0 < own_size(spec) < own_size(coming):  # before all of it has travelled
             raise MemberError(
                 f'Volume "{target.name}" is smaller than its source', status=400, remedy='give it a larger "size"'
             )

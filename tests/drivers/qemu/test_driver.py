@@ -20,7 +20,7 @@ from incus_actors.drivers.base import DriverError, ExecRequest, InstanceSpec, Ru
 from incus_actors.drivers.lxc.config import host_interface
 from incus_actors.drivers.qemu import hotplug
 from incus_actors.drivers.qemu.driver import QemuDriver
-from incus_actors.drivers.qemu.memory import FILE
+from incus_actors.drivers.qemu.memory import FILE, check_saved
 from incus_actors.drivers.qemu.monitor import ask
 from incus_actors.errors import BadRequestError
 from incus_actors.testing.images.tiny_machine import tiny_machine
@@ -161,6 +161,8 @@ async def test_a_machine_has_what_it_was_given_and_hears_its_power_button(driver
     await said(driver, spec, "echo here >/tmp/x")  # no disk has it
     with pytest.raises(DriverError, match="It was started with"):  # it could never go on
         await driver.save(replace(spec, config={**spec.config, "limits.memory": "99MiB"}))
+    with pytest.raises(DriverError, match='has not followed the change of device "gone"'):
+        await driver.save(replace(spec, devices={**spec.devices, "gone": gone}))
     async with driver.remembered(spec):  # for a snapshot
         assert (spec.volume_dir / FILE).exists()
         left = {"driver": "null-co", "node-name": "memory"}  # as by a daemon that is killed now
@@ -169,6 +171,15 @@ async def test_a_machine_has_what_it_was_given_and_hears_its_power_button(driver
     assert await said(driver, spec, "cat /tmp/x") == "here\n"
     await driver.save(spec)
     assert driver.status(spec) is RunStatus.STOPPED
+    subprocess.check_call(
+        ["mount", "--bind", "-o", "ro", spec.volume_dir, spec.volume_dir]
+    )  # as snapshots on btrfs are
+    try:
+        check_saved(spec.volume_dir, spec.config)
+    finally:
+        subprocess.check_call(["umount", spec.volume_dir])
+    with pytest.raises(BadRequestError, match=r"and limits\.cpu=2"):
+        check_saved(spec.volume_dir, {**spec.config, "limits.cpu": "1"})
     spec = replace(spec, stateful=True)
     await driver.start(spec)
     assert (await said(driver, spec, f"cat /tmp/x; touch /root/x && sync; {places}")).startswith("here\n")

@@ -149,6 +149,15 @@ async def test_back_to_a_snapshot_with_its_memory(machine, api):
     assert machine.qemu.calls[-1] == "begins anew"
 
 
+async def test_it_runs_on_if_it_could_not_go_on_with_the_memory_of_a_snapshot(machine, api):
+    volume = machine.host.volume_path(machine.host.volume_of(machine.host.record(1)))
+    (volume / KNOWN).write_text('{"x":' + "[" * 30_000)
+    await api("POST", f"{ONE}/snapshots", {"name": "s1", "stateful": True})
+    assert (await api("PUT", ONE, {"restore": "s1", "stateful": True}))[1]["err"] == "Its saved state is damaged"
+    assert "v1" in machine.qemu.running
+    assert machine.qemu.calls.count("start v1") == 1
+
+
 async def test_a_copy_knows_which_snapshots_have_a_memory(api):
     await api("POST", f"{ONE}/snapshots", {"name": "s1", "stateful": True})
     await change(api, action="stop", force=True)

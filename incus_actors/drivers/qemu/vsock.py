@@ -39,6 +39,7 @@ AGAIN_S, AGAIN_S_MAX = 0.5, 300.0
 CID: Final = 3  #: any will do: each machine has a device, and so a world, of its own
 READY_S: Final = 30.0
 OUT_S: Final = 20.0
+LATE_S: Final = 3.0  #: so long after a change of devices it is looked for again
 _NUMBER = re.compile(r'vhost-vsock-pci.{0,80}?guest-cid"?[:=]([0-9]{1,9})')
 
 

@@ -18,7 +18,7 @@ from msgspec.structs import replace
 
 from incus_actors.drivers.base import DriverError, ExecRequest, InstanceSpec, RunStatus
 from incus_actors.drivers.lxc.config import host_interface
-from incus_actors.drivers.qemu import hotplug
+from incus_actors.drivers.qemu import hotplug, vsock
 from incus_actors.drivers.qemu.driver import QemuDriver
 from incus_actors.drivers.qemu.memory import FILE, check_saved
 from incus_actors.drivers.qemu.monitor import ask
@@ -150,6 +150,11 @@ async def test_a_machine_has_what_it_was_given_and_hears_its_power_button(driver
     spec = replace(spec, devices={**spec.devices, "eth0": {**spec.devices["eth0"], "limits.ingress": "8Mbit"}})
     await driver.update_devices(spec)
     assert b"rate 8Mbit" in subprocess.check_output(["tc", "qdisc", "show", "dev", host_interface(spec, "eth0")])
+
+    # a virtual socket that it gives up at a change of devices comes back
+    await driver._hypervisor.with_domain(spec.disk_name, vsock.unplug)
+    await driver.update_devices(spec)
+    assert await said(driver, spec, "echo back") == "back\n"
 
     # a processor comes, too
     spec = replace(spec, config={**spec.config, "limits.cpu": "2"})

@@ -329,7 +329,7 @@ class Host(Struct, dict=True):
         if await on_pool(self.storage[volume.pool.driver].has_volume, volume):
             raise ConflictError(
                 f'Volume "{volume.name}" already exists in storage pool "{volume.pool.name}"',
-                remedy="nothing in the cluster's database uses it: move its files away, or remove them",
+                remedy="try again; if it stays so, the database doesn't know these files: move them away",
             )
 
     async def check_new_snapshot(self, volume: VolumeSpec, snapshot: str, known: Iterable[str]) -> None:
@@ -337,7 +337,7 @@ class Host(Struct, dict=True):
         if snapshot not in known and snapshot in await self.storage[volume.pool.driver].snapshots(volume):
             raise ConflictError(
                 f'Snapshot "{snapshot}" of volume "{volume.name}" already exists in storage pool "{volume.pool.name}"',
-                remedy="nothing in the cluster's database uses it: move its files away, or remove them",
+                remedy="try again; if it stays so, the database doesn't know these files: move them away",
             )
 
     def volume_path(self, volume: VolumeSpec) -> Path:

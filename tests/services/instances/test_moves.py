@@ -366,7 +366,7 @@ async def test_files_that_no_row_knows_at_the_new_place_stay(pair):
     kept.write_text("x")
     async with served(first) as api:
         status, operation = await api("POST", f"{ONE}?target=node2", {"migration": True})
-    remedy = "nothing in the cluster's database uses it: move its files away, or remove them"
+    remedy = "try again; if it stays so, the database doesn't know these files: move them away"
     assert (status, operation["err"]) == (400, f'Volume "c1" already exists in storage pool "local" ({remedy})')
     assert (kept.read_text(), location(first)) == ("x", 1)
 

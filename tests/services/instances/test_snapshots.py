@@ -335,7 +335,7 @@ async def test_files_of_a_snapshot_that_no_row_knows_are_nobodys_to_remove(machi
     kept.parent.mkdir(parents=True)
     kept.write_text("x")
     taken = 'Snapshot "s1" of volume "c1" already exists in storage pool "local"'
-    taken += " (nothing in the cluster's database uses it: move its files away, or remove them)"
+    taken += " (try again; if it stays so, the database doesn't know these files: move them away)"
     assert (await api("POST", ALL, {"name": "s1"}))[1]["err"] == taken
     assert (await api("POST", f"{ALL}/s0", {"name": "s1"}))[1]["err"] == taken
     assert kept.read_text() == "x"

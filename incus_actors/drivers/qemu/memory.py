@@ -158,7 +158,7 @@ async def save(hypervisor: Hypervisor, spec: InstanceSpec, keys: Path) -> None:
     if (began_mib := found.layout.memory_kib >> 10) != memory_mib(spec.config, memory_total_bytes()):
         text = f"It was started with limits.memory={began_mib}MiB, and could not go on from its state with another"
         raise DriverError(text, remedy="set that again, or restart it first")
-    if names := await on_pool(lagging_disks, spec):
+    if names := await on_pool(lambda: lagging_disks(spec)):
         text = f'It has not followed the change of device "{names[0]}", and could not go on from its state'
         raise DriverError(text, remedy="take that back, or restart it first")
     known = msgspec.json.encode(found)

@@ -371,7 +371,7 @@ class GivenVolumes:
     @contextlib.contextmanager
     def giving(self, instance: int, volumes: frozenset[int]) -> Iterator[None]:
         """Give an instance just these in the block; if that fails, it may have those of before, too."""
-        self._of[instance] = self._of.get(instance, frozenset()) | volumes
+        self._of[instance] = self.of(instance) | volumes
         try:
             with among(self._under_way, *volumes):
                 yield

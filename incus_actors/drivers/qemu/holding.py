@@ -21,6 +21,7 @@ from incus_actors.drivers.base import DriverError, InstanceSpec
 from incus_actors.drivers.qemu import memory, vsock
 from incus_actors.drivers.qemu.hypervisor import Hypervisor
 from incus_actors.drivers.qemu.layout import Layout
+from incus_actors.drivers.qemu.monitor import is_paused
 from incus_actors.drivers.qemu.running import RunningMachine
 from incus_actors.drivers.storage.pool_threads import on_pool, open_on_pool
 from incus_actors.errors import BadRequestError
@@ -34,7 +35,6 @@ HELD: Final = "held"  #: for a moment; says in which volume the memory of this m
 LEAVING: Final = "leaving"  #: for another member, which may have all of it already
 ARRIVING: Final = "arriving"  #: from another member, which may still keep it
 PAUSED: Final = 1  #: VIR_DOMAIN_START_PAUSED
-_STATE_PAUSED: Final = 3  #: VIR_DOMAIN_PAUSED
 _STILL_THERE: Final = re.compile(r"domain '.*' (is already|already exists)")
 
 
@@ -169,7 +169,7 @@ class Holding(ABC):
 
 def resume(domain: Any) -> None:
     """Let a machine go on if it stands still. Called in a thread."""
-    if domain.state()[0] == _STATE_PAUSED:
+    if is_paused(domain):
         domain.resume()
 
 

@@ -26,7 +26,7 @@ from incus_actors.drivers.qemu.disks import disk_alone, is_directory, serial, sp
 from incus_actors.drivers.qemu.domain import free_port, interface, memory_mib, processors
 from incus_actors.drivers.qemu.hypervisor import Hypervisor
 from incus_actors.drivers.qemu.layout import layout_of
-from incus_actors.drivers.qemu.monitor import ask
+from incus_actors.drivers.qemu.monitor import ask, is_paused
 from incus_actors.drivers.qemu.tree import read, written
 from incus_actors.drivers.storage.raw_stream import open_disk
 from incus_actors.errors import BadRequestError
@@ -38,7 +38,6 @@ _log = logging.getLogger(__name__)
 
 OUT_S: Final = 20.0
 _LIVE: Final = 1  #: VIR_DOMAIN_AFFECT_LIVE
-_PAUSED: Final = 3  #: VIR_DOMAIN_PAUSED
 _SIZE: Final = "size of the machine"  #: no device of a user can have this name: it has spaces
 _HANDED: Final = "incus-actors disk"  #: marks the files that we give QEMU past libvirt
 _INDIFFERENT: Final = ("boot.priority", "initial.", "limits.", "size", "user.")
@@ -311,7 +310,7 @@ async def _out(hypervisor: Hypervisor, spec: InstanceSpec, kind: str, is_it: Any
         found = [tag for tag in _tags(domain, kind) if is_it(tag)]
         # The guest is asked for these, and would give them up when it goes on: long after we have said that it keeps them
         asked = kind == "disk" and any(tag.find("address[@type='pci']") is not None for tag in found)
-        while asked and domain.state()[0] == _PAUSED:
+        while asked and is_paused(domain):
             if time.monotonic() > until - OUT_S / 2:
                 raise DriverError("A frozen virtual machine can't let go of the device", remedy="resume it first")
             time.sleep(0.05)  # it may only stand still for a snapshot

@@ -12,6 +12,8 @@ from typing import Any
 
 from incus_actors.drivers.base import DriverError
 
+_PAUSED = 3  #: VIR_DOMAIN_PAUSED
+
 
 def ask(domain: Any, command: str, arguments: Mapping[str, object] | None = None, file: int = -1) -> Any:
     """Return the answer. `file`: a descriptor that goes along. Raises DriverError with what QEMU says, libvirt.libvirtError."""
@@ -26,3 +28,8 @@ def ask(domain: Any, command: str, arguments: Mapping[str, object] | None = None
     if "error" in told:
         raise DriverError(str(told["error"].get("desc", "QEMU refuses"))[:1000])
     return told.get("return")
+
+
+def is_paused(domain: Any) -> bool:
+    """Return whether a machine stands still. Raises libvirt.libvirtError."""
+    return bool(domain.state()[0] == _PAUSED)

@@ -274,7 +274,7 @@ class QemuDriver(Migrating, ExitWatches[RunningMachine]):
         running = self._find(spec)
         if running is not None:
             validate(spec)
-            await hotplug.plug(self._hypervisor, self._helper, spec)
+            await hotplug.plug(self._hypervisor, self._helper, spec, self.still)
             # A guest that looks at its slots now also gives up what it was asked for in vain, as while it booted
             asyncio.get_running_loop().call_later(vsock.LATE_S, running.socket_wanted.set)
             running.spec = spec

@@ -1,7 +1,7 @@
 """What comes and goes while a virtual machine runs: disks, nics, memory, processors.
 
 Owns the file `machine.json` beside an instance, which says what the machine was given, also to a daemon that comes later.
-Called by drivers/qemu/driver.py. A device is out when the machine has let go of it, not when it was asked to.
+Called by drivers/qemu/driver.py.
 """
 
 from __future__ import annotations
@@ -11,8 +11,8 @@ import json
 import logging
 import os
 import re
-import time
 from collections.abc import Callable, Mapping
+from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Final
 
@@ -26,8 +26,9 @@ from incus_actors.drivers.qemu.disks import disk_alone, is_directory, serial, sp
 from incus_actors.drivers.qemu.domain import free_port, interface, memory_mib, processors
 from incus_actors.drivers.qemu.hypervisor import Hypervisor
 from incus_actors.drivers.qemu.layout import layout_of
-from incus_actors.drivers.qemu.monitor import ask, is_paused
+from incus_actors.drivers.qemu.monitor import ask
 from incus_actors.drivers.qemu.tree import read, written
+from incus_actors.drivers.qemu.unplug import Still, take_out
 from incus_actors.drivers.storage.raw_stream import open_disk
 from incus_actors.errors import BadRequestError
 
@@ -36,7 +37,6 @@ if TYPE_CHECKING:
 
 _log = logging.getLogger(__name__)
 
-OUT_S: Final = 20.0
 _LIVE: Final = 1  #: VIR_DOMAIN_AFFECT_LIVE
 _SIZE: Final = "size of the machine"  #: no device of a user can have this name: it has spaces
 _HANDED: Final = "incus-actors disk"  #: marks the files that we give QEMU past libvirt
@@ -122,7 +122,7 @@ def _set_processors(domain: Any, spec: InstanceSpec) -> None:
     domain.setVcpusFlags(count, _LIVE)
 
 
-async def plug(hypervisor: Hypervisor, helper: NetworkHelper, spec: InstanceSpec) -> None:
+async def plug(hypervisor: Hypervisor, helper: NetworkHelper, spec: InstanceSpec, still: Still) -> None:
     """Give a running machine exactly the disks and nics of `spec`: first out, then in. Raises DriverError; what was done until
     then is recorded."""
     there, size = _noted(spec)
@@ -135,7 +135,8 @@ async def plug(hypervisor: Hypervisor, helper: NetworkHelper, spec: InstanceSpec
         del there[name]
         _note(spec, there, size)
     for name in [name for name, disk in there.items() if wanted.get(name) != disk]:
-        await _out(hypervisor, spec, "disk", lambda tag, name=name: tag.findtext("serial") == serial(name))
+        await take_out(hypervisor, spec, "disk", partial(_is_disk, name), still)
+        await hypervisor.with_domain(spec.disk_name, close_unused)  # it may have stood still for that
         del there[name]
         _note(spec, there, size)
     for name, disk in wanted.items():
@@ -148,8 +149,12 @@ async def plug(hypervisor: Hypervisor, helper: NetworkHelper, spec: InstanceSpec
             there[name] = disk
             _note(spec, there, size)
     await hypervisor.with_domain(spec.disk_name, lambda domain: _slow(domain, spec.devices))
-    await nics.plug(helper, spec, 0, _Hands(hypervisor, helper, spec))
+    await nics.plug(helper, spec, 0, _Hands(hypervisor, helper, spec, still))
     await nat.plug(spec)
+
+
+def _is_disk(name: str, disk: Element) -> bool:
+    return disk.findtext("serial") == serial(name)
 
 
 def _missing(domain: Any, noted: Mapping[str, Device]) -> list[str]:
@@ -184,7 +189,8 @@ def _slow(domain: Any, devices: Mapping[str, Device]) -> None:
 class _Hands:
     """Gives nics to a machine and takes them away: see nics.Hands."""
 
-    def __init__(self, hypervisor: Hypervisor, helper: NetworkHelper, spec: InstanceSpec) -> None:
+    def __init__(self, hypervisor: Hypervisor, helper: NetworkHelper, spec: InstanceSpec, still: Still) -> None:
+        self._still = still
         self._hypervisor = hypervisor
         self._helper = helper
         self._spec = spec
@@ -208,7 +214,7 @@ class _Hands:
             return hwaddr or (target is not None and target.get("dev") == nic["host_name"])
 
         try:
-            await _out(self._hypervisor, self._spec, "interface", is_it)
+            await take_out(self._hypervisor, self._spec, "interface", is_it, self._still)
         except DriverError as error:
             if nic["nictype"] not in PAIRED:
                 raise
@@ -300,27 +306,3 @@ async def _in(hypervisor: Hypervisor, spec: InstanceSpec, name: str, make: Any) 
         await hypervisor.with_domain(spec.disk_name, work)
     except DriverError as error:
         raise DriverError(f'Failed to start device "{name}": {error}') from error
-
-
-async def _out(hypervisor: Hypervisor, spec: InstanceSpec, kind: str, is_it: Any) -> None:
-    """Take a device out and wait until it is. Raises DriverError if the machine keeps it."""
-
-    def work(domain: Any) -> bool:
-        until = time.monotonic() + OUT_S
-        found = [tag for tag in _tags(domain, kind) if is_it(tag)]
-        # The guest is asked for these, and would give them up when it goes on: long after we have said that it keeps them
-        asked = kind == "disk" and any(tag.find("address[@type='pci']") is not None for tag in found)
-        while asked and is_paused(domain):
-            if time.monotonic() > until - OUT_S / 2:
-                raise DriverError("A frozen virtual machine can't let go of the device", remedy="resume it first")
-            time.sleep(0.05)  # it may only stand still for a snapshot
-        for tag in found:
-            domain.detachDeviceFlags(written(tag), _LIVE)
-        while any(is_it(tag) for tag in _tags(domain, kind)):
-            if time.monotonic() > until:
-                return False
-            time.sleep(0.05)  # in a thread
-        return True
-
-    if not await hypervisor.with_domain(spec.disk_name, work):
-        raise DriverError("The virtual machine does not let go of the device")

@@ -39,6 +39,7 @@ AGAIN_S, AGAIN_S_MAX = 0.5, 300.0
 CID: Final = 3  #: any will do: each machine has a device, and so a world, of its own
 READY_S: Final = 30.0
 OUT_S: Final = 20.0
+ASK_S: Final = 3.0
 LATE_S: Final = 3.0  #: so long after a change of devices it is looked for again
 _NUMBER = re.compile(r'vhost-vsock-pci.{0,80}?guest-cid"?[:=]([0-9]{1,9})')
 
@@ -95,12 +96,14 @@ def _is_in(domain: Any) -> bool:
 
 def unplug(domain: Any) -> None:
     """Take the device out of a running machine, if it has one. Raises DriverError if the machine keeps it. Called in a thread."""
-    if _is_kernels(domain) or not _is_in(domain):
+    if _is_kernels(domain):
         return
-    with contextlib.suppress(DriverError):  # it has been asked already: whether it obeys is seen below
-        ask(domain, "device_del", {"id": definition.VSOCK})
-    until = time.monotonic() + OUT_S
+    again, until = 0.0, time.monotonic() + OUT_S
     while _is_in(domain):
+        if time.monotonic() >= again:  # a guest that boots doesn't hear it
+            again = time.monotonic() + ASK_S
+            with contextlib.suppress(DriverError):  # it has been asked already, or has obeyed just now
+                ask(domain, "device_del", {"id": definition.VSOCK})
         if time.monotonic() > until:
             raise DriverError(
                 "The virtual machine does not let go of its virtual socket: its system may still be starting"

@@ -21,8 +21,8 @@ from pathlib import Path
 
 from incus_actors.testing.images.debian_image import CACHE
 
-VERSION = "9"  #: of this recipe
-MODULES = "button evdev virtio_pci virtio_scsi sd_mod sr_mod ext4 isofs virtio_console virtio_net virtio_rng virtio_balloon vmw_vsock_virtio_transport virtiofs tpm_crb"
+VERSION = "10"  #: of this recipe
+MODULES = "button evdev virtio_pci virtio_blk virtio_scsi sd_mod sr_mod ext4 isofs virtio_console virtio_net virtio_rng virtio_balloon vmw_vsock_virtio_transport virtiofs tpm_crb"
 DISK_BYTES = 40 << 20
 METADATA = b"""architecture: x86_64
 creation_date: 1700000000

@@ -18,7 +18,7 @@ from msgspec.structs import replace
 
 from incus_actors.drivers.base import DriverError, ExecRequest, InstanceSpec, RunStatus
 from incus_actors.drivers.lxc.config import host_interface
-from incus_actors.drivers.qemu import hotplug, vsock
+from incus_actors.drivers.qemu import hotplug, unplug, vsock
 from incus_actors.drivers.qemu.driver import QemuDriver
 from incus_actors.drivers.qemu.memory import FILE, check_saved
 from incus_actors.drivers.qemu.monitor import ask
@@ -78,13 +78,20 @@ async def said(driver: QemuDriver, spec: InstanceSpec, command: str) -> str:
             except BadRequestError:
                 await asyncio.sleep(1)
     try:
-        return (await session.stdout.read()).decode()
+        return (await asyncio.wait_for(session.stdout.read(), BOOT_S)).decode()
     finally:
         await session.close()
 
 
 async def test_a_machine_has_what_it_was_given_and_hears_its_power_button(driver, spec, tmp_path):
-    await driver.start(spec)
+    # what it doesn't let go of, as while it boots, is ejected: it would fall out later
+    (tmp_path / "kept.img").write_bytes(bytes(1 << 20))
+    kept = {"type": "disk", "source": str(tmp_path / "kept.img"), "io.bus": "virtio-blk"}
+    await driver.start(replace(spec, devices={**spec.devices, "kept": kept}))
+    with patch.object(unplug, "_ask_guest", return_value=False):
+        await driver.update_devices(spec)
+    assert not is_open(kept["source"])
+
     places = "for I in /sys/class/net/eth*; do readlink -f $I/device; done"
     assert "0000:05:00.0" in await said(driver, spec, places)  # enp5s0 of a system with udev
 
@@ -119,7 +126,7 @@ async def test_a_machine_has_what_it_was_given_and_hears_its_power_button(driver
     assert not is_open(gone["source"])
 
     # a daemon dies before it has heard that a disk is in, or out: the next one makes it what the rows say
-    for step, tried, rows in (("_in", with_it, spec), ("_out", spec, with_it)):
+    for step, tried, rows in (("_in", with_it, spec), ("take_out", spec, with_it)):
         await driver.update_devices(rows)
         with patch.object(hotplug, step, partial(dies_after, getattr(hotplug, step))), pytest.raises(EOFError):
             await driver.update_devices(tried)
@@ -130,7 +137,7 @@ async def test_a_machine_has_what_it_was_given_and_hears_its_power_button(driver
     # a frozen one is not asked for a disk: it would give it up later
     await driver.update_devices(replace(spec, devices={**spec.devices, "gone": {**gone, "io.bus": "virtio-blk"}}))
     await driver.freeze(spec)
-    with patch.object(hotplug, "OUT_S", 0), pytest.raises(DriverError, match="A frozen"):
+    with patch.object(unplug, "OUT_S", 0), pytest.raises(DriverError, match="A frozen"):
         await driver.update_devices(spec)
     await driver.unfreeze(spec)
     await driver.update_devices(spec)
@@ -195,7 +202,7 @@ async def test_a_machine_has_what_it_was_given_and_hears_its_power_button(driver
         await driver.apply_limits(replace(spec, config={**spec.config, "limits.cpu": "1"}))
 
     # a nic that it doesn't let go of leads nowhere
-    with patch.object(hotplug, "_out", side_effect=DriverError("kept")):
+    with patch.object(hotplug, "take_out", side_effect=DriverError("kept")):
         await driver.update_devices(replace(spec, devices={**spec.devices, "eth0": {"type": "none"}}))
     assert host_interface(spec, "eth0").encode() not in subprocess.check_output(["ip", "link"])
 

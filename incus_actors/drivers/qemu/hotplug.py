@@ -28,7 +28,7 @@ from incus_actors.drivers.qemu.hypervisor import Hypervisor
 from incus_actors.drivers.qemu.layout import layout_of
 from incus_actors.drivers.qemu.monitor import ask
 from incus_actors.drivers.qemu.tree import read, written
-from incus_actors.drivers.qemu.unplug import Still, take_out
+from incus_actors.drivers.qemu.unplug import Still, Unplugging
 from incus_actors.drivers.storage.raw_stream import open_disk
 from incus_actors.errors import BadRequestError
 
@@ -126,7 +126,7 @@ async def plug(hypervisor: Hypervisor, helper: NetworkHelper, spec: InstanceSpec
     """Give a running machine exactly the disks and nics of `spec`: first out, then in. Raises DriverError; what was done until
     then is recorded."""
     there, size = _noted(spec)
-    wanted = _disks(spec)
+    wanted, out = _disks(spec), Unplugging(hypervisor, spec, still)
     if {name: disk for name, disk in there.items() if is_directory(disk)} != {
         name: disk for name, disk in wanted.items() if is_directory(disk)
     }:
@@ -135,7 +135,7 @@ async def plug(hypervisor: Hypervisor, helper: NetworkHelper, spec: InstanceSpec
         del there[name]
         _note(spec, there, size)
     for name in [name for name, disk in there.items() if wanted.get(name) != disk]:
-        await take_out(hypervisor, spec, "disk", partial(_is_disk, name), still)
+        await out.take("disk", partial(_is_disk, name))
         await hypervisor.with_domain(spec.disk_name, close_unused)  # it may have stood still for that
         del there[name]
         _note(spec, there, size)
@@ -149,7 +149,7 @@ async def plug(hypervisor: Hypervisor, helper: NetworkHelper, spec: InstanceSpec
             there[name] = disk
             _note(spec, there, size)
     await hypervisor.with_domain(spec.disk_name, lambda domain: _slow(domain, spec.devices))
-    await nics.plug(helper, spec, 0, _Hands(hypervisor, helper, spec, still))
+    await nics.plug(helper, spec, 0, _Hands(hypervisor, helper, spec, out))
     await nat.plug(spec)
 
 
@@ -189,8 +189,8 @@ def _slow(domain: Any, devices: Mapping[str, Device]) -> None:
 class _Hands:
     """Gives nics to a machine and takes them away: see nics.Hands."""
 
-    def __init__(self, hypervisor: Hypervisor, helper: NetworkHelper, spec: InstanceSpec, still: Still) -> None:
-        self._still = still
+    def __init__(self, hypervisor: Hypervisor, helper: NetworkHelper, spec: InstanceSpec, out: Unplugging) -> None:
+        self._out = out
         self._hypervisor = hypervisor
         self._helper = helper
         self._spec = spec
@@ -214,7 +214,7 @@ class _Hands:
             return hwaddr or (target is not None and target.get("dev") == nic["host_name"])
 
         try:
-            await take_out(self._hypervisor, self._spec, "interface", is_it, self._still)
+            await self._out.take("interface", is_it)
         except DriverError as error:
             if nic["nictype"] not in PAIRED:
                 raise

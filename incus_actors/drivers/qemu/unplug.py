@@ -37,26 +37,40 @@ Still = Callable[[InstanceSpec], AbstractAsyncContextManager[None]]  #: has a ma
 _Find = Callable[[Any], list["Element"]]
 
 
-async def take_out(
-    hypervisor: Hypervisor, spec: InstanceSpec, kind: str, is_it: Callable[[Element], bool], still: Still
-) -> None:
-    """Take a device out and wait until it is. Raises DriverError, also if its guest would have to be asked and is frozen."""
+class Unplugging:
+    """For one change of a machine's devices: a guest that has kept one isn't waited for again."""
 
-    def find(domain: Any) -> list[Element]:
-        return list(filter(is_it, read(domain.XMLDesc()).iterfind(f"devices/{kind}")))
+    def __init__(self, hypervisor: Hypervisor, spec: InstanceSpec, still: Still) -> None:
+        self._hypervisor, self._spec, self._still = hypervisor, spec, still
+        self._deaf = False
 
-    if await hypervisor.with_domain(spec.disk_name, lambda domain: _ask_guest(domain, find)):
-        return
-    _log.warning("%s does not let go of a %s: it is ejected", spec.name, kind)
-    async with still(spec):
-        await hypervisor.with_domain(spec.disk_name, lambda domain: _eject(domain, find))
+    async def take(self, kind: str, is_it: Callable[[Element], bool]) -> None:
+        """Take a device out and wait until it is. Raises DriverError, also if its guest would have to be asked and is frozen."""
+
+        def find(domain: Any) -> list[Element]:
+            return list(filter(is_it, read(domain.XMLDesc()).iterfind(f"devices/{kind}")))
+
+        def lets_go(domain: Any) -> bool:
+            return not (self._deaf and any(map(_is_card, find(domain)))) and _ask_guest(domain, find)
+
+        if await self._hypervisor.with_domain(self._spec.disk_name, lets_go):
+            return
+        _log.warning("%s does not let go of its %s: it is ejected", self._spec.name, kind)
+        self._deaf = True
+        async with self._still(self._spec):
+            await self._hypervisor.with_domain(self._spec.disk_name, lambda domain: _eject(domain, find))
+
+
+def _is_card(device: Element) -> bool:
+    """Only for these the guest is asked."""
+    return device.find(_PCI) is not None
 
 
 def _ask_guest(domain: Any, find: _Find) -> bool:
     """Ask again and again, for one that boots doesn't hear it; return whether it has let go. Called in a thread."""
     until = time.monotonic() + OUT_S
     frozen = DriverError("A frozen virtual machine can't let go of the device", remedy="resume it first")
-    while is_paused(domain) and any(tag.tag == "disk" and tag.find(_PCI) is not None for tag in find(domain)):
+    while is_paused(domain) and any(tag.tag == "disk" and _is_card(tag) for tag in find(domain)):
         if time.monotonic() > until - OUT_S / 2:
             raise frozen
         time.sleep(_LOOK_S)  # it may only stand still for a snapshot

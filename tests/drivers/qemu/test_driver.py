@@ -9,7 +9,6 @@ import asyncio
 import subprocess
 import threading
 from collections.abc import AsyncIterator, Awaitable, Callable
-from functools import partial
 from pathlib import Path
 from unittest.mock import patch
 
@@ -38,9 +37,12 @@ def is_open(file: str) -> bool:
     return bool(subprocess.run(find, capture_output=True, check=False).stdout)
 
 
-async def dies_after(step: Callable[..., Awaitable[None]], *given: object) -> None:
-    await step(*given)
-    raise EOFError
+def dying_after(step: Callable[..., Awaitable[None]]) -> Callable[..., Awaitable[None]]:
+    async def dies(*given: object) -> None:
+        await step(*given)
+        raise EOFError
+
+    return dies
 
 
 @pytest.fixture
@@ -87,9 +89,14 @@ async def test_a_machine_has_what_it_was_given_and_hears_its_power_button(driver
     # what it doesn't let go of, as while it boots, is ejected: it would fall out later
     (tmp_path / "kept.img").write_bytes(bytes(1 << 20))
     kept = {"type": "disk", "source": str(tmp_path / "kept.img"), "io.bus": "virtio-blk"}
-    await driver.start(replace(spec, devices={**spec.devices, "kept": kept}))
-    with patch.object(unplug, "_ask_guest", return_value=False):
+    await driver.start(
+        replace(
+            spec, devices={**spec.devices, "kept": kept, "eth1": {**NIC, "name": "eth1", "hwaddr": "10:66:6a:00:00:02"}}
+        )
+    )
+    with patch.object(unplug, "_ask_guest", return_value=False) as asked:
         await driver.update_devices(spec)
+    assert asked.call_count == 1, "it is waited for once"
     assert not is_open(kept["source"])
 
     places = "for I in /sys/class/net/eth*; do readlink -f $I/device; done"
@@ -126,9 +133,9 @@ async def test_a_machine_has_what_it_was_given_and_hears_its_power_button(driver
     assert not is_open(gone["source"])
 
     # a daemon dies before it has heard that a disk is in, or out: the next one makes it what the rows say
-    for step, tried, rows in (("_in", with_it, spec), ("take_out", spec, with_it)):
+    for owner, step, tried, rows in ((hotplug, "_in", with_it, spec), (unplug.Unplugging, "take", spec, with_it)):
         await driver.update_devices(rows)
-        with patch.object(hotplug, step, partial(dies_after, getattr(hotplug, step))), pytest.raises(EOFError):
+        with patch.object(owner, step, dying_after(getattr(owner, step))), pytest.raises(EOFError):
             await driver.update_devices(tried)
         await driver.update_devices(rows)
         assert is_open(gone["source"]) == (rows is with_it)
@@ -202,7 +209,7 @@ async def test_a_machine_has_what_it_was_given_and_hears_its_power_button(driver
         await driver.apply_limits(replace(spec, config={**spec.config, "limits.cpu": "1"}))
 
     # a nic that it doesn't let go of leads nowhere
-    with patch.object(hotplug, "take_out", side_effect=DriverError("kept")):
+    with patch.object(unplug.Unplugging, "take", side_effect=DriverError("kept")):
         await driver.update_devices(replace(spec, devices={**spec.devices, "eth0": {"type": "none"}}))
     assert host_interface(spec, "eth0").encode() not in subprocess.check_output(["ip", "link"])
 

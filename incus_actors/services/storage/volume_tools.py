@@ -47,6 +47,7 @@ with lazy.imports():
 WORK_S = 24 * 3600.0  #: the longest that copying a volume may take
 NOT_FOUND = "Storage pool volume not found"
 NOT_ON_MEMBER = "Storage volume not found"  #: a member was named, and that one has no such volume
+IN_USE = "The storage volume is still in use"
 BUSY = "The storage volume is busy with something else"
 EXISTS = "Volume by that name already exists"
 
@@ -214,6 +215,19 @@ class VolumeTools:
         if self.is_in_use(row):
             raise MemberError("Volume is still in use by running instances")
 
+    def check_profiles_can_follow(self, row: VolumeRow) -> None:
+        """On each member the disk of a profile is that one's volume of the name. Raises BadRequestError if there are several."""
+        database = self.host.database()
+        in_profile = any(use.kind == "profile" for use in queries.uses(database, pool=row.pool).of(row))
+        named = queries.volumes(
+            database, pool_id=row.pool_id, project_ids=[row.project_id], type_="custom", name=row.name
+        )
+        if in_profile and any(one.node_id != row.node_id and not one.phase for one in named):
+            raise BadRequestError(
+                IN_USE,
+                remedy="a profile has it, and the one of this name on another member: detach it first",
+            )
+
     # --- acting ---------------------------------------------------------------------------------------------
 
     @contextmanager
@@ -270,7 +284,7 @@ class VolumeTools:
             "gone": NotFoundError(NOT_FOUND),
             "busy": busy,
             "pool": NotFoundError("Storage pool not found"),
-            "in_use": BadRequestError("The storage volume is still in use"),
+            "in_use": BadRequestError(IN_USE),
         }
         try:
             return await commit(self.host.consensus(), transaction, refusals=refusals)

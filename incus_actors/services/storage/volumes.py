@@ -48,7 +48,7 @@ from incus_actors.services.storage.volume_rules import (
     check_name,
     check_new_name,
 )
-from incus_actors.services.storage.volume_tools import EXISTS, VolumeAddress, VolumeTools
+from incus_actors.services.storage.volume_tools import EXISTS, IN_USE, VolumeAddress, VolumeTools
 from incus_actors.services.urls import url_of
 from incus_actors.state.queries import plans as plan_queries
 from incus_actors.state.queries import volumes as queries
@@ -58,7 +58,6 @@ from incus_actors.state.transactions import volumes as transactions
 from incus_actors.state.transactions.volumes import NewVolume
 from incus_actors.tasks import let_others, spawn
 
-IN_USE = "The storage volume is still in use"
 SHIFTED = "security.shifted"
 
 
@@ -379,6 +378,8 @@ class VolumeService:
             raise BadRequestError(IN_USE, remedy="disks don't follow it to another project: detach it first")
         if tools.project_id(project) != row.project_id and queries.backups(tools.host.database(), row.id):
             project_guard.check_may(tools.host.database(), project, "backup")  # they go with it
+        if (post.pool or row.pool, post.name) != (row.pool, row.name):
+            tools.check_profiles_can_follow(row)
         return row
 
     # --- deleting -------------------------------------------------------------------------------------------

@@ -287,18 +287,31 @@ async def test_changes(machine):
     await life.update(at("image"), VolumePut(config={"size": "1MiB"}, description="ok"))
 
 
+async def profile_with_v1(machine):
+    await machine.execute("INSERT INTO profiles (id, name, project_id) VALUES (9, 'p9', 1)")
+    await machine.execute("INSERT INTO profiles_devices (id, profile_id, name, type) VALUES (90, 9, 'd', 2)")
+    for pair in (("pool", "local"), ("source", "v1"), ("path", "/mnt")):
+        await machine.execute(
+            "INSERT INTO profiles_devices_config (profile_device_id, key, value) VALUES (90, ?, ?)", *pair
+        )
+
+
+async def test_a_rename_takes_no_profile_from_the_volume_of_another_member(tmp_path):
+    async with machines(tmp_path, 2, clustered=True) as (one, two):
+        await make(two)
+        await make(one)
+        await profile_with_v1(one)
+        with pytest.raises(BadRequestError, match="still in use"):
+            await one.volumes.life.rename(at("v1"), VolumePost(name="v2"))
+
+
 async def test_a_renamed_volume_takes_its_disks_along(machine):
     await machine.add_image()
     await make(machine)
     await make(machine, "taken")
     await machine.volumes.snapshots.create(at("v1"), SnapshotsPost(name="s1"))
     disk = {"type": "disk", "pool": "local", "source": "v1", "path": "/mnt"}
-    await machine.execute("INSERT INTO profiles (id, name, project_id) VALUES (9, 'p9', 1)")
-    await machine.execute("INSERT INTO profiles_devices (id, profile_id, name, type) VALUES (90, 9, 'd', 2)")
-    for key in ("pool", "source", "path"):
-        await machine.execute(
-            "INSERT INTO profiles_devices_config (profile_device_id, key, value) VALUES (90, ?, ?)", key, disk[key]
-        )
+    await profile_with_v1(machine)
     await machine.create("c1", devices={"data": disk})
     life = machine.volumes.life
     assert life.get(at("v1")).used_by == ["/1.0/instances/c1", "/1.0/profiles/p9"]

@@ -27,6 +27,9 @@ _KEEP: Final = ("sh", "-c", 'exec "$@" 3<&0 4>&1 </dev/null >/dev/null', "rsync"
 #: It keeps the list of files in memory, some hundred bytes for each, and who sends says how long that is.
 TENANT_MEMORY_BYTES: Final = 256 << 20
 _BOUNDED: Final = ("sh", "-c", f'ulimit -d {TENANT_MEMORY_BYTES >> 10} && exec "$@"', "rsync")
+#: First in the tree that is written. rsync never parts hard links, so each file keeps one name, and gets the others back. Without /proc it can't
+#: change the rights of nodes and sockets, so it makes them anew, with all of their rights at once.
+_TIDY: Final = ("sh", "-c", r'find "$0" ! -type d \( -links +1 -o -type b,c,s \) -delete && umask 0 && exec "$@"')
 _SHELL: Final = "sh -c 'exec 5<&0; cat <&5 >&4 & exec cat <&3'"
 
 
@@ -46,7 +49,7 @@ class Wire(Protocol):
 async def renew(source: Path, target: Path) -> None:
     """Make one directory of this machine what another one is. Raises DriverError."""
     within = commands.Within(live=(source,), writes=(target,))
-    await _run("rsync", "-aHAX", *_WHOLE, *_SUMS, f"{source}/", f"{target}/", within=within)
+    await _run(*_TIDY, str(target), "rsync", "-aHAX", *_WHOLE, *_SUMS, f"{source}/", f"{target}/", within=within)
 
 
 async def _run(*argv: str, within: commands.Within) -> None:
@@ -76,7 +79,8 @@ async def receive(target: Path, wire: Wire, *, whole: bool, sums: bool = False, 
         _WHOLE if whole else ("--numeric-ids", "--devices", "--partial", "--sparse", "--modify-window=-1", "--xattrs")
     )
     plain = () if whole else (*SILENCE, "--delete")
-    command = ("rsync", "--server", flags, *options, *plain, *(_SUMS if sums else ()), ".", f"{target}/")
+    server = ("rsync", "--server", flags, *options, *plain, *(_SUMS if sums else ()), ".", f"{target}/")
+    command = (*_TIDY, str(target), *server)
     await _converse(
         wire, *(_BOUNDED if of_tenant else ()), *command, within=commands.Within(writes=(target,), patient=of_tenant)
     )

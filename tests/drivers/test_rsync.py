@@ -1,7 +1,9 @@
-"""What rsync may take when a tenant says who sends."""
+"""What rsync leaves of a tree, and what it may take when a tenant says who sends."""
 
 from __future__ import annotations
 
+import os
+import stat
 import subprocess
 from pathlib import Path
 from unittest.mock import AsyncMock
@@ -18,3 +20,18 @@ async def test_its_memory_has_an_end(tmp_path: Path, monkeypatch: pytest.MonkeyP
     asked = [*command[: command.index("--server") - 1], "sh", "-c", "ulimit -d"]
     assert int(subprocess.check_output(asked)) << 10 == rsync.TENANT_MEMORY_BYTES
     assert converse.call_args.kwargs["within"].patient
+
+
+async def test_links_are_parted_and_sockets_get_their_rights(tmp_path: Path) -> None:
+    source, target = tmp_path / "source", tmp_path / "target"
+    for tree, mode in ((source, 0o666), (target, 0o600)):
+        tree.mkdir()
+        (tree / "a").write_text("same")
+        (tree / "b").hardlink_to(tree / "a")
+        os.mknod(tree / "socket", stat.S_IFSOCK)
+        (tree / "socket").chmod(mode)
+    (source / "c").write_text("same")
+    (target / "c").hardlink_to(target / "a")
+    await rsync.renew(source, target)
+    assert [(target / name).stat().st_nlink for name in "abc"] == [2, 2, 1]
+    assert stat.S_IMODE((target / "socket").stat().st_mode) == 0o666

@@ -10,6 +10,7 @@ import asyncio
 import contextlib
 import fcntl
 import os
+import re
 import shutil
 import subprocess
 import sys
@@ -128,7 +129,11 @@ def _memory_file() -> BinaryIO:
 
 class Complaints:
     """What a program says of what went wrong, and no more than its beginning: there may be a line for each of a tenant's files. Whoever goes
-    on is heard now and then only."""
+    on is heard now and then only. `grave`: a warning that is a failure for us, wherever it stands."""
+
+    def __init__(self, grave: re.Pattern[bytes] | None = None) -> None:
+        self._grave = grave
+        self._warning = self._line = b""
 
     def __enter__(self) -> Self:
         self._reading, writing = os.pipe()
@@ -158,6 +163,16 @@ class Complaints:
             for _ in range(_READS_MAX):  # somebody may go on saying something
                 chunk = os.read(self._reading, CHUNK_BYTES)
                 self._begin += chunk[: _TEXT_BYTES_MAX - len(self._begin)]
+                if self._grave is not None and not self._warning:
+                    found = self._grave.search(said := self._line + chunk)
+                    self._warning = found[0][:_TEXT_BYTES_MAX] if found else b""
+                    self._line = said.rpartition(b"\n")[2][:_TEXT_BYTES_MAX]
+
+    def check(self, argv: Sequence[str], code: int) -> None:
+        """Raise CommandError if the program, which has ended, has failed; also, with the code 0, for a grave warning."""
+        text = self.text()
+        if code != 0 or self._warning:
+            raise CommandError(argv, code, text if code else self._warning.decode(errors="replace"))
 
     def text(self) -> str:
         """Return the beginning, once the program has ended."""
@@ -184,8 +199,7 @@ async def run(*argv: str, timeout_s: float = DEADLINE_S, within: Within | None =
             if isinstance(error, TimeoutError):
                 raise DriverError(f"{argv[0]} did not end within {timeout_s:.0f} s") from error
             raise
-        if code != 0:
-            raise CommandError(argv, code, errors.text())
+        errors.check(argv, code)
         return _text(output, 64 << 20)
 
 
@@ -260,15 +274,19 @@ async def output_of(
 
 
 async def feed(
-    chunks: AsyncIterator[bytes], *argv: str, stdout: BinaryIO | None = None, within: Within | None = None
+    chunks: AsyncIterator[bytes],
+    *argv: str,
+    stdout: BinaryIO | None = None,
+    within: Within | None = None,
+    grave: re.Pattern[bytes] | None = None,
 ) -> None:
-    """Give a program its standard input, at its own pace; what it writes goes to `stdout`, or nowhere.
+    """Give a program its standard input, at its own pace; what it writes goes to `stdout`, or nowhere. `grave`: see Complaints.
 
     Raises CommandError, and whatever `chunks` raises.
     """
     command = program(argv, within)
     reading, writing = roomy_pipe()
-    with os.fdopen(writing, "wb", 0) as ours, Complaints() as errors:
+    with os.fdopen(writing, "wb", 0) as ours, Complaints(grave) as errors:
         with os.fdopen(reading, "rb", 0) as theirs:
             child = Child(command, stdin=theirs, stdout=stdout or subprocess.DEVNULL, stderr=errors.pipe)
         try:
@@ -277,8 +295,7 @@ async def feed(
         except BaseException:
             await child.end()
             raise
-        if code != 0:
-            raise CommandError(argv, code, errors.text())
+        errors.check(argv, code)
 
 
 async def through(

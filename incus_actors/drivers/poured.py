@@ -8,6 +8,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import os
+import re
 import signal
 from collections.abc import AsyncGenerator, AsyncIterator, Sequence
 from pathlib import Path
@@ -58,17 +59,26 @@ class Poured:
             async for chunk in chunks:
                 yield chunk
 
-    async def into(self, *argv: str, within: Within) -> None:
+    async def into(self, *argv: str, within: Within, grave: re.Pattern[bytes] | None = None) -> None:
         """Run another program on it, to its end. Raises CommandError of the one that failed first, and what went wrong with bytes that
-        were coming."""
+        were coming. `grave`: see Complaints."""
         reading, writing = roomy_pipe()
         with os.fdopen(reading, "rb", 0) as ours, os.fdopen(writing, "wb", 0) as pipe:
             pipe.write(self._before)
             async with _opened(self._given) as file:
-                await self._run(file, pipe, ours, argv, within)
+                await self._run(file, pipe, ours, argv, within=within, grave=grave)
 
-    async def _run(self, file: BinaryIO, pipe: BinaryIO, ours: BinaryIO, argv: Sequence[str], within: Within) -> None:
-        with Complaints() as of_giver, Complaints() as of_taker:
+    async def _run(
+        self,
+        file: BinaryIO,
+        pipe: BinaryIO,
+        ours: BinaryIO,
+        argv: Sequence[str],
+        *,
+        within: Within,
+        grave: re.Pattern[bytes] | None,
+    ) -> None:
+        with Complaints() as of_giver, Complaints(grave) as of_taker:
             with file, pipe:
                 giver = Child(program(self._argv, Within()), stdin=file, stdout=pipe, stderr=of_giver.pipe)
             try:
@@ -84,8 +94,7 @@ class Poured:
                 await giver.end()
             if given != 0 and (is_whole or given != 128 + signal.SIGKILL):
                 raise CommandError(self._argv, given, of_giver.text())
-            if code != 0:
-                raise CommandError(argv, code, of_taker.text())
+            of_taker.check(argv, code)
 
 
 @contextlib.asynccontextmanager

@@ -43,6 +43,8 @@ with lazy.imports():
     from incus_actors.drivers.storage.path_receiver import PathReceiver
 
 TAR_OPTIONS = ("--numeric-owner", "--xattrs", "--xattrs-include=*", "--acls")
+#: tar only warns of these. Without its ACL a file is open to whom that kept out.
+_DROPPED = re.compile(rb"(?m)^\S+: \w+: Cannot set '(user\.|system\.posix_acl_|security\.capability).*")
 _NO_NEWS = ("--warning=no-file-changed", "--warning=no-file-shrank", "--warning=no-file-ignored", "--warning=no-xdev")
 
 
@@ -405,10 +407,13 @@ async def untar(
     within = commands.Within(writes=(target,))
     try:
         if isinstance(chunks, Poured):
-            await chunks.into(*command, within=within)
+            await chunks.into(*command, within=within, grave=_DROPPED)
         else:
-            await commands.feed(chunks, *command, within=within)
+            await commands.feed(chunks, *command, within=within, grave=_DROPPED)
     except commands.CommandError as error:
+        if error.code == 0:
+            text = f"The storage pool can't keep all that the files have: {error.stderr}"
+            raise DriverError(text, remedy="choose another pool, or remove that from the file") from error
         if "Wrote only" not in error.stderr:
             raise
         # The room has ended in the middle of a block: then tar knows no reason

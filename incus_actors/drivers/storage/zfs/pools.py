@@ -93,6 +93,7 @@ class ZfsPools(MountedPools):
             for name in _DATASETS:
                 if not await tools.exists(f"{self.root(made)}/{name}"):
                     await run("zfs", "create", "-o", "mountpoint=none", f"{self.root(made)}/{name}")
+            await self._keep_acls(made)
         except BaseException:
             await self._unmake(made)
             raise
@@ -176,7 +177,13 @@ class ZfsPools(MountedPools):
             source = pool.config.get("source", "")
             where = ["-d", str(Path(source).parent)] if source.startswith("/") else []
             await run("zpool", "import", "-f", *where, name)
+        await self._keep_acls(pool)
         await on_pool(self._make_directories, pool)
+
+    async def _keep_acls(self, pool: PoolSpec) -> None:
+        """OpenZFS has none unless it is told to, zfs-fuse never. Raises DriverError."""
+        if tools.version() != "fuse" and await tools.value(self.root(pool), "acltype") in ("off", "noacl"):
+            await run("zfs", "set", "acltype=posixacl", self.root(pool))
 
     async def update_pool(self, pool: PoolSpec, old: Config) -> None:
         """Grow the file. Raises MemberError "Pool cannot be shrunk", DriverError."""

@@ -143,8 +143,8 @@ class CountingWire:
 
 
 def _key(snapshot: Dated) -> tuple[str, str]:
-    """Return what tells a snapshot from others: its name and second. Other servers tell no more of a time."""
-    return snapshot.name, snapshot.created_at[:19]
+    """Return what tells a snapshot from others: its name and time, which copies keep to the last digit."""
+    return snapshot.name, snapshot.created_at
 
 
 def differences(own: Iterable[Old], wanted: Iterable[New]) -> tuple[list[Old], list[New]]:

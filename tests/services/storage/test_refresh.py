@@ -1,0 +1,28 @@
+"""Which snapshots, and which size, a volume has after a refresh."""
+
+from __future__ import annotations
+
+from instance_kit import ignore
+
+from incus_actors.model.volumes import SnapshotsPost, VolumeSource, VolumesPost
+
+from .test_copies import pytestmark
+from .volumes_kit import at, make
+
+__all__ = ["pytestmark"]
+
+
+async def refresh(machine):
+    post = VolumesPost(name="v1", source=VolumeSource(type="copy", name="v2", pool="local", refresh=True))
+    await machine.volumes.copies.copy_or_refresh("local", "default", post, ignore)
+
+
+async def test_snapshots_of_one_name_and_second_are_told_apart(machine):
+    pool = machine.server.directory / "storage-pools/local"
+    for name in ("v1", "v2"):
+        await make(machine, name)
+        (pool / f"custom/default_{name}/file").write_text(name)
+        await machine.volumes.snapshots.create(at(name), SnapshotsPost(name="s0"))
+    await machine.execute("UPDATE storage_volumes_snapshots SET creation_date = '2020-01-01T00:00:00.' || id || 'Z'")
+    await refresh(machine)
+    assert (pool / "custom-snapshots/default_v1/s0/file").read_text() == "v2"

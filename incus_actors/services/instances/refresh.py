@@ -91,10 +91,11 @@ class InstanceRefreshService:
         here = transactions.still_theirs(target.id, target.node_id, target.project_id)
         self._host.check(here.guards, {"moved": NotFoundError("Instance not found")})  # its source may have taken long
         self.check(target)
-        gone, new = ([], []) if snapshots is None else differences(self._snapshots.rows(target), snapshots)
+        own = self._snapshots.rows(target)
+        gone, new = ([], []) if snapshots is None else differences(own, snapshots)
         self._host.check(guards_of(taken_over(self._host, target, new)))
         names = [one.name for one in new]
-        async with renamed_aside(gone, names, partial(self._snapshots.rename_row, target)):
+        async with renamed_aside(own, gone, names, partial(self._snapshots.rename_row, target)):
             with self._plans.new("instance.refresh", target.id, {SNAPSHOTS: "/".join(names)}) as plan:
                 await self._plans.begin(plan, here, plan_transactions.snapshots_alone(target.id))
                 try:

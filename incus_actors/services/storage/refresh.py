@@ -11,6 +11,7 @@ import contextlib
 import logging
 from collections.abc import AsyncIterator, Awaitable, Callable, Collection, Iterable
 from functools import partial
+from itertools import count
 from pathlib import Path
 from typing import Any, Protocol, TypeVar
 
@@ -169,23 +170,25 @@ def since_latest(offered: Iterable[T], is_here: Callable[[T], bool], when: Calla
 
 @contextlib.asynccontextmanager
 async def renamed_aside(
-    gone: Iterable[Row], coming: Collection[str], rename: Callable[[Row, str], Awaitable[None]]
+    own: Collection[Row], gone: Iterable[Row], coming: Collection[str], rename: Callable[[Row, str], Awaitable[None]]
 ) -> AsyncIterator[None]:
     """Call snapshots "replaced-ID" whose names are `coming` in the block; they get their own back if that fails. After a crash they keep the
-    other one, until the next refresh removes them."""
-    aside = []
+    other one, until the next refresh removes them. The number is a higher one if one of its `own`, or one that comes, is called so."""
+    aside, taken = [], {*coming, *(one.name for one in own)}
     try:
         for one in gone:
             if one.name in coming:
-                await rename(one, f"replaced-{one.id}")
-                aside.append(one)
+                free = next(name for number in count(one.id) if (name := f"replaced-{number}") not in taken)
+                taken.add(free)
+                await rename(one, free)
+                aside.append((one, free))
         yield
     except (ApiError, asyncio.CancelledError):
-        for one in aside:
+        for one, free in aside:
             try:
                 await rename(one, one.name)
             except ApiError as error:
-                _log.warning('snapshot "%s" stays "replaced-%d": %s', one.name, one.id, error)
+                _log.warning('snapshot "%s" stays "%s": %s', one.name, free, error)
         raise
 
 
@@ -228,13 +231,14 @@ class VolumeRefreshService:
         self, row: VolumeRow, snapshots: Iterable[SnapshotRow | NewSnapshot] | None, bring: Bring
     ) -> None:
         tools = self._tools
-        gone, new = ([], []) if snapshots is None else differences(tools.snapshots(row), snapshots)
+        own = tools.snapshots(row)
+        gone, new = ([], []) if snapshots is None else differences(own, snapshots)
         rows = tools.new_snapshots(
             row, (NewSnapshot(one.name, one.description, one.created_at, one.expires_at, one.config) for one in new)
         )
         tools.host.check(guards_of(rows))
         names = [one.name for one in new]
-        async with renamed_aside(gone, names, partial(self._snapshots.rename_row, row)):
+        async with renamed_aside(own, gone, names, partial(self._snapshots.rename_row, row)):
             with tools.plans.new("volume.refresh", row.id, {SNAPSHOTS: "/".join(names)}) as plan:
                 here = transactions.still_here(row.id, tools.host.member_id())
                 await tools.commit(plan.in_(here, volume_snapshots_alone(row.id)))

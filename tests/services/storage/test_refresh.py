@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import pytest
 from instance_kit import ignore
 
 from incus_actors.model.volumes import SnapshotsPost, VolumeSource, VolumesPost
@@ -26,3 +27,15 @@ async def test_snapshots_of_one_name_and_second_are_told_apart(machine):
     await machine.execute("UPDATE storage_volumes_snapshots SET creation_date = '2020-01-01T00:00:00.' || id || 'Z'")
     await refresh(machine)
     assert (pool / "custom-snapshots/default_v1/s0/file").read_text() == "v2"
+
+
+@pytest.mark.parametrize("owner", ["v1", "v2"])
+async def test_a_snapshot_is_set_aside_under_a_name_that_is_free(machine, owner):
+    snapshots, tools = machine.volumes.snapshots, machine.volumes.tools
+    for name in ("v1", "v2"):
+        await make(machine, name)
+        await snapshots.create(at(name), SnapshotsPost(name="s0"))
+    old = tools.snapshot(tools.find(at("v1")), "s0")
+    await snapshots.create(at(owner), SnapshotsPost(name=f"replaced-{old.id}"))
+    await refresh(machine)
+    assert snapshots.names(at("v1")) == snapshots.names(at("v2"))

@@ -23,18 +23,22 @@ from incus_actors.drivers.storage.specs import VolumeSpec
 from incus_actors.drivers.templates import MARKER as TRIGGER
 
 _APART = ".refreshing"
+_COPIED_BYTES_MAX = 4 << 20
+_ENTRY_BYTES = 4 << 10
 _FILES = ("metadata.yaml", OWNERS, TRIGGER)
 #: The last two are the memory of a machine that was stopped with it; only a row of ours has anybody read them (drivers/qemu/memory.py).
 _FILES_OF_DISKS = (*_FILES, DISK_FILE, "qemu.nvram", "qemu.state", "qemu.state.json")
 
 
-async def check_tree(volume: VolumeSpec, path: Path) -> None:
+async def check_tree(volume: VolumeSpec, path: Path, *, shared: bool = False) -> None:
     """Remove all that has no business in a volume beside what it is for. Raises DriverError without a root file system, or disk.
 
-    In a custom volume with files everything is its owner's.
+    In a custom volume with files everything is its owner's. `shared`: we have given its files second names ourselves, in other trees.
     """
     if volume.kind == "container":
         await _check_instance(path)
+        if not shared:
+            await on_pool(_separate, path)
     elif volume.is_disk and await on_pool(path.is_dir):
         if volume.kind == "custom":  # no limit would count anything beside it
             await _drop_strange(path, (), (DISK_FILE,))
@@ -92,6 +96,22 @@ async def _check_instance(path: Path) -> None:
     # directory. Its next start lets root of the instance in (rootfs.py).
     await on_pool(os.chown, path, os.geteuid(), os.getegid())
     await on_pool(path.chmod, 0o700)
+
+
+def _separate(path: Path) -> None:
+    """Put copies in the place of files that the daemon reads and that have a second name: by one in its root file system the instance could write
+    them. What is too much to copy goes, as a thousand names of one large file would fill the pool."""
+    left = _COPIED_BYTES_MAX
+    for file in (*path.iterdir(), *path.glob("templates/*")):
+        found = file.lstat()
+        if not stat.S_ISREG(found.st_mode) or found.st_nlink == 1:
+            continue
+        cost = found.st_size + _ENTRY_BYTES
+        content = file.read_bytes() if cost <= left else None
+        file.unlink()
+        if content is not None:
+            left -= cost
+            file.write_bytes(content)
 
 
 async def _drop_strange(path: Path, directories: Collection[str], files: Collection[str]) -> None:

@@ -271,9 +271,9 @@ class DirGenerations:
                 coming = trees.unfinished(target.parent)
                 await on_pool(coming.mkdir, mode=0o700)
                 await self._link(pool, place / kept / TREE, coming)
-                await check_tree(volume, coming)
+                await check_tree(volume, coming, shared=True)
                 await on_pool(coming.rename, target)
-        await check_tree(volume, tree)
+        await check_tree(volume, tree, shared=True)
         for entry in await listed(place, f"{key}@*"):
             if entry.name != name and not await on_pool(
                 (entry / TREE).exists

@@ -57,3 +57,13 @@ async def test_no_pipe_comes_as_the_state_of_a_tpm(tmp_path: Path) -> None:
     os.mkfifo(tmp_path / "tpm/tpm2-00.permall")
     await check_tree(VolumeSpec(PoolSpec("p"), "v1", kind="virtual-machine"), tmp_path)
     assert [one.name for one in (tmp_path / "tpm").iterdir()] == [".lock"]
+
+
+async def test_second_names_do_not_fill_the_pool_with_copies(tmp_path: Path) -> None:
+    for name in ("rootfs", "templates"):
+        (tmp_path / name).mkdir()
+    (large := tmp_path / "rootfs/large").write_bytes(bytes(3 << 20))
+    for name in "abc":
+        (tmp_path / "templates" / name).hardlink_to(large)
+    await check_tree(VolumeSpec(PoolSpec("p"), "c1"), tmp_path)
+    assert [one.stat().st_nlink for one in (tmp_path / "templates").iterdir()] == [1]

@@ -400,6 +400,7 @@ class InstanceCreator:
                 devices=rules.canonical_devices(post.devices),
                 profile_ids=checked.profile_ids,
                 type=type_of(post),
+                volume=origin.volume,
             ),
             pool,
             spec,

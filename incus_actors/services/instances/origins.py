@@ -28,6 +28,7 @@ class Origin(Struct, frozen=True):
     trigger: str = "create"
     volatile: Mapping[str, str] = field(default_factory=dict)
     used: Transaction = NOTHING
+    volume: tuple[str, Mapping[str, str]] = ("", {})  #: description and keys of its root volume
 
 
 def first_config(

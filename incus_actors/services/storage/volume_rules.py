@@ -9,12 +9,14 @@ from __future__ import annotations
 from collections.abc import Mapping
 
 from incus_actors.errors import BadRequestError, MemberError
+from incus_actors.model.config_keys import volume_key_fits
 from incus_actors.model.config_values import is_true
 from incus_actors.model.volumes import VolumePost
 from incus_actors.services.storage.volume_tools import VolumeTools
 from incus_actors.state.queries.volumes import VolumeRow
 
 NAME_BYTES_MAX = 128
+_OF_INSTANCES = ("user.", "snapshots.")
 
 
 def check_name(name: str) -> None:
@@ -50,6 +52,14 @@ def check_instance_volume(row: VolumeRow, config: Mapping[str, str]) -> None:
     for key in sorted(key for key in config if config[key] != row.config.get(key)):
         if key == "size":
             raise MemberError('Volume "size" property is not valid for volume type')
-        if not key.startswith(("user.", "snapshots.")):
+        if not key.startswith(_OF_INSTANCES):
             raise MemberError(f'Invalid option for volume "{row.name}" option "{key}"')
         VolumeTools.check_config(row.name, {key: config[key]}, row.driver, row.content)
+
+
+def imported_keys(name: str, config: Mapping[str, str], driver: str) -> dict[str, str]:
+    """Return those keys of an instance's volume in an archive that a user could give it here. Raises MemberError for their values."""
+    own = {key: value for key, value in config.items() if value and key.startswith(_OF_INSTANCES)}
+    known = {key: value for key, value in own.items() if volume_key_fits(key, driver, "filesystem")}
+    VolumeTools.check_config(name, known, driver, "filesystem")
+    return known

@@ -40,6 +40,7 @@ class NewInstance(Struct, frozen=True):
     devices: Devices
     profile_ids: Sequence[int]
     type: str = "container"
+    volume: tuple[str, Config] = ("", {})  #: description and keys of its root volume
 
 
 def create(new: NewInstance) -> Transaction:
@@ -60,6 +61,8 @@ def create(new: NewInstance) -> Transaction:
     ]
     key: tuple[Value, ...] = (new.project_id, new.name)
     machine = new.type == "virtual-machine"
+    volume = (new.name, new.pool_id, new.node_id, 3 if machine else 0, new.project_id)
+    description, keys = new.volume
     statements = [
         Statement(
             "INSERT INTO instances (id, node_id, name, architecture, type, ephemeral, creation_date, stateful,"
@@ -78,16 +81,18 @@ def create(new: NewInstance) -> Transaction:
         ),
         *_insert_settings(_BY_NAME, key, new.config, new.devices, new.profile_ids),
         Statement(
-            "INSERT INTO storage_volumes (id, name, storage_pool_id, node_id, type, project_id, creation_date)"
-            f" VALUES ({new_id('storage_volumes')}, ?, ?, ?, ?, ?, ?)",
-            (new.name, new.pool_id, new.node_id, 3 if machine else 0, new.project_id, new.created_at),
+            "INSERT INTO storage_volumes (id, name, storage_pool_id, node_id, type, project_id, creation_date, description)"
+            f" VALUES ({new_id('storage_volumes')}, ?, ?, ?, ?, ?, ?, ?)",
+            (*volume, new.created_at, description),
         ),
+        *inserts("storage_volumes_config (storage_volume_id, key, value)", _VOLUME, volume, sorted(keys.items())),
     ]
     return Transaction(tuple(statements), tuple(guards), (*TOPICS, "storage"))
 
 
 _BY_NAME = "(SELECT id FROM instances WHERE project_id = ? AND name = ?)"
 _BY_ID = "?"
+_VOLUME = "(SELECT id FROM storage_volumes WHERE name = ? AND storage_pool_id = ? AND node_id = ? AND type = ? AND project_id = ?)"
 
 
 def _profiles_exist(profile_ids: Sequence[int]) -> list[Guard]:

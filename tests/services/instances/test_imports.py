@@ -6,6 +6,10 @@ import tarfile
 
 import pytest
 
+from incus_actors.errors import ApiError
+from incus_actors.model.volumes import VolumePut
+from incus_actors.services.storage.volume_tools import VolumeAddress
+
 from .backups_kit import changed, export, nothing, take_in
 from .test_backups import machine, pytestmark
 
@@ -21,3 +25,18 @@ async def test_what_the_daemon_reads_has_no_second_name_in_the_instance(machine,
     await take_in(machine, changed(await export(machine), nothing, link), "c2")
     (machine.volume("c2") / "rootfs/mine").write_text("later")
     assert (machine.volume("c2") / name).read_text() == "0 0\n"
+
+
+async def test_the_root_volume_keeps_what_a_user_can_give_it(machine):
+    def having(keys):
+        return changed(data, lambda index: index["config"]["volume"]["config"].update(keys))
+
+    old, new = (VolumeAddress("local", "default", "container", name) for name in ("c1", "c2"))
+    config = {"user.a": "b", "snapshots.expiry": "1d"}
+    await machine.volumes.life.update(old, VolumePut(description="mine", config=config))
+    data = await export(machine)
+    await take_in(machine, having({"size": "1TiB", "security.shifted": "true", "volatile.uuid": "x"}), "c2")
+    found = machine.volumes.life.get(new)
+    assert (found.description, found.config) == ("mine", config)
+    with pytest.raises(ApiError, match=r"snapshots\.expiry"):
+        await take_in(machine, having({"snapshots.expiry": "soon"}), "c3")

@@ -52,6 +52,8 @@ class InstanceIndex(msgspec.Struct, frozen=True):
     devices: Mapping[str, Mapping[str, str]]
     snapshots: tuple[NewInstanceSnapshot, ...]
     type: str = "container"
+    volume_description: str = ""
+    volume_config: Mapping[str, str] = {}
 
 
 # --- writing ------------------------------------------------------------------------------------------------
@@ -88,6 +90,7 @@ def described(
     volume = {"config": dict(row.config), "description": "", "content_type": row.shown_content}
     found["volume"] = {
         **volume,
+        "description": row.description,
         "name": row.name,
         "type": row.type,
         "used_by": [],
@@ -160,6 +163,7 @@ def load_index(index: bytes, other: bytes = b"") -> InstanceIndex:
     profiles = instance.get("profiles") or []
     if not all(isinstance(found, list) for found in (snapshots, profiles)):
         raise BadRequestError("Invalid backup index")
+    volume = mapping(config.get("volume"))
     return InstanceIndex(
         name=text(root, "name") or text(instance, "name"),
         pool=text(root, "pool"),
@@ -174,6 +178,8 @@ def load_index(index: bytes, other: bytes = b"") -> InstanceIndex:
         devices=_devices(instance.get("devices")),
         snapshots=listed(root, (snapshot_of(found, kind) for found in snapshots)),
         type=kind,
+        volume_description=text(volume, "description"),
+        volume_config=strings(volume.get("config")),
     )
 
 

@@ -18,6 +18,7 @@ from incus_actors.actors.runtime.system import ActorSystem
 from incus_actors.actors.storage.messages import ReceiveVolume
 from incus_actors.domain import instances as rules
 from incus_actors.domain.instance_config import HIDDEN_PREFIX, check_config
+from incus_actors.domain.project_rules import VOLUME
 from incus_actors.drivers.images.metadata import write_plain
 from incus_actors.drivers.rootfs import MARKER
 from incus_actors.drivers.storage.arriving_backup import ArrivingArchive, look
@@ -46,6 +47,7 @@ from incus_actors.services.progress import Report
 from incus_actors.services.projects import guard as project_guard
 from incus_actors.services.storage import uploads
 from incus_actors.services.storage.backup_store import BackupStore
+from incus_actors.services.storage.volume_rules import imported_keys
 from incus_actors.state.queries import instances as queries
 from incus_actors.state.queries import plans as plan_queries
 from incus_actors.state.queries.instances import InstanceRecord
@@ -228,11 +230,14 @@ class InstanceImportService:
         checked = self._creator.check_settings(project, post, target)
         known = ((one.name, (one.config, *one.devices.values())) for one in index.snapshots)
         project_guard.check_snapshots(self._host.database(), project, known)
+        noted = {**index.volume_config, "description": index.volume_description}
+        project_guard.check_size(self._host.database(), project, VOLUME, name, noted)
         origin = Origin(
             architecture=architecture,
             fingerprint=index.config.get("volatile.base_image", ""),
             trigger="",
             volatile=kept_volatile(self._host, index.config, checked),
+            volume=(index.volume_description, imported_keys(name, index.volume_config, driver)),
         )
         return checked, origin
 

@@ -81,7 +81,7 @@ class InstancePlacer:
         if not self._clustered():
             if target:
                 raise BadRequestError("Target only allowed when clustered")
-            _check_runs(architecture, architectures.supported())
+            check_runs(architecture, architectures.supported())
             return [self._host.member_id()]
         members = self._members.candidates()
         config = project_guard.config_of(self._host.database(), project)
@@ -165,7 +165,8 @@ class InstancePlacer:
         return list(answer.members)
 
 
-def _check_runs(architecture: str | None, runs: Collection[str]) -> None:
+def check_runs(architecture: str | None, runs: Collection[str]) -> None:
+    """Raise BadRequestError for an architecture that is none of those that a member `runs`."""
     if architecture is not None and architecture not in runs:
         raise BadRequestError("Failed creating instance record: Requested architecture isn't supported by this host")
 
@@ -179,5 +180,5 @@ def _named(
     check_target(config, target, named.groups, admin=admin)
     if MemberState(named.state).maintained:
         raise ForbiddenError("Cluster member is evacuated")
-    _check_runs(architecture, named.architectures)
+    check_runs(architecture, named.architectures)
     return named.member_id

@@ -40,3 +40,10 @@ async def test_the_root_volume_keeps_what_a_user_can_give_it(machine):
     assert (found.description, found.config) == ("mine", config)
     with pytest.raises(ApiError, match=r"snapshots\.expiry"):
         await take_in(machine, having({"snapshots.expiry": "soon"}), "c3")
+
+
+async def test_a_foreign_architecture_is_refused(machine):
+    data = changed(await export(machine), lambda index: index["config"]["container"].update(architecture="s390x"))
+    with pytest.raises(ApiError, match="architecture isn't supported"):
+        await take_in(machine, data, "c2")
+    assert not machine.exists("c2")

@@ -28,7 +28,7 @@ from incus_actors.drivers.storage.pool_threads import on_pool
 from incus_actors.drivers.storage.specs import VolumeSpec
 from incus_actors.drivers.templates import MARKER as TRIGGER
 from incus_actors.errors import ApiError, BadRequestError, ForbiddenError, NotFoundError
-from incus_actors.model.architectures import number_of
+from incus_actors.model.architectures import name_of, number_of, supported
 from incus_actors.model.caller import Caller
 from incus_actors.model.instances import InstanceSource, InstancesPost
 from incus_actors.model.transaction import Transaction, guards_of, portions
@@ -42,7 +42,7 @@ from incus_actors.services.instances.backups.backup_index import (
 )
 from incus_actors.services.instances.create import CheckedRequest, InstanceCreator
 from incus_actors.services.instances.origins import Origin
-from incus_actors.services.instances.placement import InstancePlacer
+from incus_actors.services.instances.placement import InstancePlacer, check_runs
 from incus_actors.services.progress import Report
 from incus_actors.services.projects import guard as project_guard
 from incus_actors.services.storage import uploads
@@ -178,6 +178,7 @@ class InstanceImportService:
         target: str,
     ) -> None:
         checked, origin = self._checked(project, name, pool, index, target)
+        check_runs(name_of(origin.architecture), supported())
         await self._creator.make(checked, origin, partial(self._fill, archive, index), report, caller)
         for snapshot in index.snapshots:
             path, mark, query = source_of(project, name).partition("?")

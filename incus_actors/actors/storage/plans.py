@@ -5,7 +5,7 @@ Owns their steps. Begun by the services of volumes; must never touch a volume th
 
 from __future__ import annotations
 
-from collections.abc import Awaitable, Callable
+from collections.abc import Awaitable, Callable, Mapping
 from typing import Final
 
 from msgspec import Struct
@@ -28,6 +28,7 @@ from incus_actors.actors.storage.messages import (
     ResizeVolume,
     UndoRefresh,
 )
+from incus_actors.drivers.base import DriverError
 from incus_actors.drivers.storage import backup_files
 from incus_actors.drivers.storage.base import MOMENT
 from incus_actors.drivers.storage.sizes import wanted_size
@@ -83,6 +84,7 @@ class VolumePlans:
             Kind("volume.keep", (Step("files", _fill, self._forget_if_empty),)),
             Kind("volume.delete", (Step("files", self._remove, final=True), Step("rows", self._forget, final=True))),
             Kind("volume.grow", (Step("files", self._grow),), resumes=True),
+            Kind("volume.shrink", (Step("files", self._shrink, self._shrink_back),)),
             Kind("volume.rename", (Step("files", self._rename, self._rename_back),), resumes=True),
             Kind(
                 "volume.refresh",
@@ -137,17 +139,36 @@ class VolumePlans:
 
     async def _grow(self, work: Work) -> Transaction | None:
         """Give it the size that its row says. A refusal is the result, and what was given takes the row back."""
+        back: Transaction | None = work.given
+        work.result = await self._resize(work)
+        if work.result and back is None:
+            raise work.result
+        return back if work.result else None
+
+    async def _shrink(self, work: Work) -> Transaction | None:
+        """Given its new keys, and the change of its row: that comes with the end of the plan, so never after the way back. A refusal is the result."""
+        config, change = work.given
+        work.result = await self._resize(work, config)
+        return None if work.result else change
+
+    async def _shrink_back(self, work: Work) -> None:
+        """Only a plan that is written down keeps its change from coming late. A pool that fails is asked again; one that refuses the old size has
+        never taken the smaller one."""
+        if work.plan.id and isinstance(error := await self._resize(work), DriverError):
+            raise error
+
+    async def _resize(self, work: Work, config: Mapping[str, str] | None = None) -> ApiError | None:
+        """Give it the size in `config`, or in its row; return why not. Raises AskError: it may have got it."""
         row, volume = self._volume(work)
         if row.node_id != self._host.member_id():  # it was taken over while we were dead
             return None
-        back: Transaction | None = work.given
+        volume = volume if config is None else replace(volume, config=config)
         try:
             await self._ask(ResizeVolume(volume, wanted_size(volume)))
+        except AskError:
+            raise
         except ApiError as error:
-            if back is None or isinstance(error, AskError):  # it may have grown
-                raise
-            work.result = error
-            return back
+            return error
         return None
 
     async def _rename(self, work: Work) -> Transaction:

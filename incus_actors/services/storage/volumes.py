@@ -18,12 +18,11 @@ from incus_actors.actors.plans.plans import Beginning
 from incus_actors.actors.storage.messages import (
     CheckPool,
     CreateVolume,
-    ResizeVolume,
     RestoreSnapshot,
     VolumeUsage,
 )
 from incus_actors.actors.storage.plans import NAME
-from incus_actors.consensus.commit import Expect, decided, until_unchanged
+from incus_actors.consensus.commit import Expect, until_unchanged
 from incus_actors.domain.project_rules import VOLUME, volume_subject
 from incus_actors.drivers.storage.sizes import check_not_shrunk, wanted_size
 from incus_actors.drivers.storage.specs import Usage, VolumeSpec
@@ -32,7 +31,6 @@ from incus_actors.errors import (
     ConflictError,
     MemberError,
     NotFoundError,
-    OutcomeUnknownError,
 )
 from incus_actors.model import config_keys
 from incus_actors.model.caller import Caller, check_may_use
@@ -56,7 +54,7 @@ from incus_actors.state.queries.volumes import SnapshotRow, Uses, VolumeRow
 from incus_actors.state.transactions import plans as plan_transactions
 from incus_actors.state.transactions import volumes as transactions
 from incus_actors.state.transactions.volumes import NewVolume
-from incus_actors.tasks import let_others, spawn
+from incus_actors.tasks import let_others
 
 SHIFTED = "security.shifted"
 
@@ -278,7 +276,7 @@ class VolumeService:
         tools = self._tools
         row = tools.find_here(address)
         plan = plan_queries.about(tools.host.database(), "volume", row.id)
-        if plan is None or plan.kind != "volume.grow":
+        if plan is None or plan.kind not in ("volume.grow", "volume.shrink"):
             return row
         await tools.plans.finish("volume", row.id)
         return tools.find_here(address)
@@ -307,41 +305,23 @@ class VolumeService:
         resized = row.type == "custom" and config.get("size", "") != row.config.get("size", "")
         shrinks = resized and (wanted_size(new) or math.inf) < (wanted_size(old) or math.inf)
         old_rows, new_rows = (row.description, row.config), (description, config)
-        change = joined(transactions.update(row.id, tools.host.member_id(), old_rows, new_rows), room)
+        me = tools.host.member_id()
+        change = joined(transactions.update(row.id, me, old_rows, new_rows), room)
         # At no moment is it larger than its row says, which is what its project counts.
-        if resized and not shrinks:
-            await self._grow(row, change, transactions.update(row.id, tools.host.member_id(), new_rows, old_rows))
-            return
         if shrinks:
-            await tools.ask(ResizeVolume(new, wanted_size(new)))
-        try:
+            await self._resize("volume.shrink", row, transactions.still_here(row.id, me), (config, change))
+        elif resized:
+            await self._resize("volume.grow", row, change, transactions.update(row.id, me, new_rows, old_rows))
+        else:
             await tools.commit(change)
-        except (OutcomeUnknownError, asyncio.CancelledError) as error:  # the row may yet say either size
-            if shrinks:
-                proposal_id = error.proposal_id if isinstance(error, OutcomeUnknownError) else None
-                spawn(self._follow_row(row.id, proposal_id), name=f"the size of volume {row.name}")
-            raise
-        except Exception:
-            if shrinks and row.content == "filesystem":
-                await tools.ask(ResizeVolume(old, wanted_size(old)))
-            raise
 
-    async def _grow(self, row: VolumeRow, change: Transaction, back: Transaction) -> None:
-        """Its plan follows the row whatever becomes of this. The row goes `back` only if the pool refuses. Raises ApiError."""
+    async def _resize(self, kind: str, row: VolumeRow, first: Transaction, given: object) -> None:
+        """Its plan leaves it with the size that its row says, whatever becomes of this. Raises ApiError."""
         tools = self._tools
-        with tools.plans.new("volume.grow", row.id) as plan:
-            await tools.commit(plan.in_(change))
-            if refusal := await asyncio.shield(tools.plans.run(plan, back)):
+        with tools.plans.new(kind, row.id) as plan:
+            await tools.commit(plan.in_(first))
+            if refusal := await asyncio.shield(tools.plans.run(plan, given)):
                 raise refusal
-
-    async def _follow_row(self, volume_id: int, proposal_id: bytes | None) -> None:
-        """Give a volume the size that its row says once a change of it is decided; until then it has the smaller one. Raises ApiError."""
-        tools = self._tools
-        async with self._changing.setdefault(volume_id, asyncio.Lock()):
-            await decided(tools.host.consensus(), proposal_id)
-            row = queries.by_id(tools.host.database(), volume_id)
-            if row is not None and row.node_id == tools.host.member_id() and not row.phase:
-                await tools.ask(ResizeVolume(tools.spec(row), wanted_size(tools.spec(row))))
 
     async def _restore(self, row: VolumeRow, snapshot: str) -> None:
         tools = self._tools

@@ -6,6 +6,7 @@ from __future__ import annotations
 import asyncio
 import errno
 import os
+from contextlib import nullcontext
 from unittest import mock
 
 import pytest
@@ -351,12 +352,15 @@ async def test_a_disk_follows_its_row_when_nobody_knew_what_became_of_its_change
     machine, monkeypatch, is_root, new, is_saved
 ):
     consensus, sizes = machine.server.consensus, [10]
+    by_plan = not is_root and new < 10  # which finds out what has become of its end
     propose = consensus.propose
 
     async def resize_volume(_volume, size: int) -> None:
         sizes.append(size >> 20)
 
     async def cut_off(transaction, **rest):
+        if by_plan and sizes == [10]:  # its beginning
+            return await propose(transaction, **rest)
         monkeypatch.setattr(consensus, "propose", propose)
         if is_saved:
             await propose(transaction, **rest)
@@ -370,6 +374,6 @@ async def test_a_disk_follows_its_row_when_nobody_knew_what_became_of_its_change
         change = machine.volumes.life.update(at("a"), VolumePut(config={"size": f"{new}MiB"}))
     monkeypatch.setattr(machine.storage, "resize_volume", resize_volume)
     monkeypatch.setattr(consensus, "propose", cut_off)
-    with pytest.raises(OutcomeUnknownError):
+    with nullcontext() if by_plan and is_saved else pytest.raises(OutcomeUnknownError):
         await change
     await until(lambda: sizes[-1] == (new if is_saved else 10))

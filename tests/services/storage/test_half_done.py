@@ -91,7 +91,12 @@ async def test_growing_that_was_given_up_does_not_overtake_the_next_change(machi
 
     async def limit(_pool, _path, size):
         sizes.append(size >> 20)
-        await until(lambda: size > 1 << 20 or not any(plan.step == "" for plan in plans.plans(machine.database)))
+        await until(
+            lambda: (
+                size > 1 << 20
+                or not any((plan.kind, plan.step) == ("volume.grow", "") for plan in plans.plans(machine.database))
+            )
+        )
 
     async def hung_up(*given, **more):
         monkeypatch.setattr(consensus, "propose", propose)
@@ -105,3 +110,39 @@ async def test_growing_that_was_given_up_does_not_overtake_the_next_change(machi
     await life.update(at("v1"), VolumePut(config={"size": "1MiB"}))
     await until(lambda: not plans.plans(machine.database))
     assert (life.get(at("v1")).config["size"], sizes[-1]) == ("1MiB", 1)
+
+
+@pytest.fixture
+def quotas(machine, monkeypatch):
+    """The MiB that volumes were limited to, by a pool that refuses three."""
+    sizes = []
+
+    async def resize_volume(_volume, size):
+        if size == 3 << 20:
+            raise MemberError("not this size")
+        sizes.append(size >> 20)
+
+    monkeypatch.setattr(machine.storage, "resize_volume", resize_volume)
+    return sizes
+
+
+async def test_shrinking_that_dies_before_its_commit_is_taken_back_for_good(machine, monkeypatch, quotas):
+    await make(machine, size="2MiB")
+    life, consensus, late = machine.volumes.life, machine.server.consensus, []
+    propose = consensus.propose
+
+    async def dying(transaction, **more):
+        if quotas and not late:
+            late.append(transaction)
+            await asyncio.Event().wait()
+        return await propose(transaction, **more)
+
+    monkeypatch.setattr(consensus, "propose", dying)
+    shrinking = asyncio.gather(life.update(at("v1"), VolumePut(config={"size": "1MiB"})), return_exceptions=True)
+    await until(lambda: late)
+    await machine.restart(machine.host.claims.clear)
+    await until(lambda: not plans.plans(machine.database))
+    assert quotas == [1, 2]
+    await propose(late[0])  # it would count for less than it can hold
+    assert life.get(at("v1")).config["size"] == "2MiB"
+    await shrinking

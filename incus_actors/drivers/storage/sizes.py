@@ -11,8 +11,6 @@ from collections.abc import Mapping
 from pathlib import Path
 from typing import Final
 
-from msgspec.structs import replace
-
 from incus_actors.domain.disk_devices import state_bytes
 from incus_actors.drivers.base import DriverError
 from incus_actors.drivers.images.base import ImageFiles
@@ -56,12 +54,6 @@ def room(volume: VolumeSpec) -> int:
     if volume.kind == "custom":  # a tenant may have a thousand small ones
         spare = min(spare, size + 4 * _METADATA_BYTES)
     return size and size + size // 32 + spare
-
-
-def check_not_shrunk(volume: VolumeSpec, config: Mapping[str, str]) -> None:
-    """Raise MemberError if a volume is a disk, and would be smaller with this `config`."""
-    if volume.is_disk and 0 < wanted_size(replace(volume, config=config)) < wanted_size(volume):
-        raise MemberError(CANNOT_SHRINK)
 
 
 def enlarge(volume: VolumeSpec, disk: Path, size: int) -> None:

@@ -8,7 +8,8 @@ from __future__ import annotations
 
 import asyncio
 import math
-from collections.abc import Awaitable, Callable
+from collections.abc import Awaitable, Callable, Iterator
+from contextlib import contextmanager, nullcontext, suppress
 from weakref import WeakValueDictionary
 
 from msgspec.structs import replace
@@ -24,9 +25,10 @@ from incus_actors.actors.storage.messages import (
 from incus_actors.actors.storage.plans import NAME
 from incus_actors.consensus.commit import Expect, until_unchanged
 from incus_actors.domain.project_rules import VOLUME, volume_subject
-from incus_actors.drivers.storage.sizes import check_not_shrunk, wanted_size
+from incus_actors.drivers.storage.sizes import wanted_size
 from incus_actors.drivers.storage.specs import Usage, VolumeSpec
 from incus_actors.errors import (
+    ApiError,
     BadRequestError,
     ConflictError,
     MemberError,
@@ -249,18 +251,18 @@ class VolumeService:
             if expect is not None:
                 expect(editable(_shown(row, Uses())))
             if put.restore and put.config is None:
-                await self._restore(row, put.restore)
+                with self._restoring(row, put.restore):
+                    await self._tools.ask(RestoreSnapshot(self._tools.spec(row), put.restore))
                 return row
             given = config_keys.without_empty(put.config)
             config = config_keys.merged(row.config, (put.config or {}).items()) if patch else given
             keep = patch and put.description is None
             description = row.description if keep else put.description or ""
             unset = [key for key in put.config or {} if key not in config]
-            if put.restore:
-                self._checked(row, config, unset)  # while it still has its files
-                check_not_shrunk(self._tools.spec(row), config)
-                await self._restore(row, put.restore)
-            await self._change(row, description, config, self._checked(row, config, unset))
+            with self._restoring(row, put.restore) if put.restore else nullcontext():
+                await self._change(row, description, config, self._checked(row, config, unset))
+                if put.restore:  # last: lost files are what can't be taken back
+                    await self._restore_changed(address, row, put.restore)
             return row
 
         # Who loses gives the volume its old size again, which must not be after another one's change.
@@ -323,12 +325,24 @@ class VolumeService:
             if refusal := await asyncio.shield(tools.plans.run(plan, given)):
                 raise refusal
 
-    async def _restore(self, row: VolumeRow, snapshot: str) -> None:
-        tools = self._tools
-        with tools.replacing(row, "restore"):
-            if not any(one.name == snapshot and not one.phase for one in tools.snapshots(row)):
+    @contextmanager
+    def _restoring(self, row: VolumeRow, snapshot: str) -> Iterator[None]:
+        with self._tools.replacing(row, "restore"):
+            if not any(one.name == snapshot and not one.phase for one in self._tools.snapshots(row)):
                 raise MemberError("Snapshot not found")
-            await tools.ask(RestoreSnapshot(tools.spec(row), snapshot))
+            yield
+
+    async def _restore_changed(self, address: VolumeAddress, old: VolumeRow, snapshot: str) -> None:
+        """If that fails it gets its `old` settings back, as far as pool and project allow. Raises ApiError."""
+        row, config = self._tools.find_here(address), dict(old.config)
+        try:
+            await self._tools.ask(RestoreSnapshot(self._tools.spec(row), snapshot))
+        except ApiError:
+            with suppress(ApiError):
+                await until_unchanged(
+                    lambda: self._change(row, old.description, config, self._checked(row, config, []))
+                )
+            raise
 
     async def rename(self, address: VolumeAddress, post: VolumePost, caller: Caller | None = None) -> None:
         """Give a volume another name within its pool; disks of instances follow. Raises ConflictError, MemberError."""

@@ -146,3 +146,23 @@ async def test_shrinking_that_dies_before_its_commit_is_taken_back_for_good(mach
     await propose(late[0])  # it would count for less than it can hold
     assert life.get(at("v1")).config["size"] == "2MiB"
     await shrinking
+
+
+@pytest.mark.parametrize("size", ["2MiB", "4MiB"])
+@pytest.mark.usefixtures("quotas")
+async def test_a_restore_with_a_size_that_the_pool_refuses_restores_nothing(machine, size):
+    await make(machine, size=size)
+    await machine.volumes.snapshots.create(at("v1"), SnapshotsPost(name="s0"))
+    (file := machine.server.directory / "storage-pools/local/custom/default_v1/new").touch()
+    with pytest.raises(MemberError, match="not this size"):
+        await machine.volumes.life.update(at("v1"), VolumePut(restore="s0", config={"size": "3MiB"}))
+    assert file.exists()
+
+
+async def test_a_restore_that_the_pool_refuses_leaves_the_size(machine, quotas):
+    await make(machine, size="2MiB")
+    await machine.volumes.snapshots.create(at("v1"), SnapshotsPost(name="s0"))
+    (machine.server.directory / "storage-pools/local/custom-snapshots/default_v1/s0").rmdir()
+    with pytest.raises(MemberError, match="is missing"):
+        await machine.volumes.life.update(at("v1"), VolumePut(restore="s0", config={"size": "1MiB"}))
+    assert (machine.volumes.life.get(at("v1")).config["size"], quotas) == ("2MiB", [1, 2])

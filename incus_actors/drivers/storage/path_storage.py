@@ -174,7 +174,12 @@ class PathStorage(PathTrees):
                 raise FileNotFoundError(2, os.strerror(2))
             if await on_pool(old_snapshots.is_dir):
                 await trees.move(old_snapshots, new_snapshots)
-            await trees.move(old_path, new_path)
+            try:
+                await trees.move(old_path, new_path)
+            except OSError:
+                if await on_pool(new_snapshots.is_dir):  # also if it was an earlier daemon that moved them
+                    await trees.move(new_snapshots, old_snapshots)
+                raise
         except OSError as error:
             raise DriverError(f'Failed to rename volume "{volume.name}": {error.strerror}') from error
 

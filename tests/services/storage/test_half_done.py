@@ -7,6 +7,7 @@ import asyncio
 import pytest
 from instance_kit import ignore, until
 
+from incus_actors.drivers.storage import trees
 from incus_actors.errors import MemberError
 from incus_actors.model.volumes import SnapshotsPost, VolumePost, VolumePut, VolumeSource, VolumesPost
 from incus_actors.state.queries import plans
@@ -14,7 +15,7 @@ from incus_actors.state.queries import volumes as queries
 from incus_actors.tasks import spawn
 
 from .test_copies import pytestmark, second_pool
-from .volumes_kit import at, make
+from .volumes_kit import at, make, on_disk
 
 __all__ = ["pytestmark"]
 
@@ -166,3 +167,19 @@ async def test_a_restore_that_the_pool_refuses_leaves_the_size(machine, quotas):
     with pytest.raises(MemberError, match="is missing"):
         await machine.volumes.life.update(at("v1"), VolumePut(restore="s0", config={"size": "1MiB"}))
     assert (machine.volumes.life.get(at("v1")).config["size"], quotas) == ("2MiB", [1, 2])
+
+
+async def test_a_rename_that_fails_leaves_the_snapshots_with_their_volume(machine, monkeypatch):
+    await make(machine)
+    await machine.volumes.snapshots.create(at("v1"), SnapshotsPost(name="s0"))
+    before, move = on_disk(machine), trees.move
+
+    async def only_snapshots(path, target):
+        if path.parent.name == "custom":
+            raise OSError(16, "busy")
+        await move(path, target)
+
+    monkeypatch.setattr(trees, "move", only_snapshots)
+    with pytest.raises(MemberError, match="busy"):
+        await machine.volumes.life.rename(at("v1"), VolumePost(name="v2"))
+    assert on_disk(machine) == before

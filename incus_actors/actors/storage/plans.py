@@ -35,7 +35,7 @@ from incus_actors.drivers.storage.sizes import wanted_size
 from incus_actors.drivers.storage.specs import VolumeSpec
 from incus_actors.errors import ApiError, NotFoundError
 from incus_actors.model.phases import Phase
-from incus_actors.model.transaction import Transaction
+from incus_actors.model.transaction import Transaction, joined
 from incus_actors.state.queries import plans as plan_queries
 from incus_actors.state.queries import volumes as queries
 from incus_actors.state.queries.volumes import SnapshotRow, VolumeRow
@@ -190,8 +190,13 @@ class VolumePlans:
         wish: Refresh = work.given
         _, volume = self._volume(work)
         message = RefreshVolume(volume, added(work), wish.bring)
-        await self._system.ref(STORAGE_PATH).ask(message, deadline_s=DAY_S)
-        return await last_portion(self._host, work.plan, wish.rows)
+        size = await self._system.ref(STORAGE_PATH).ask(message, deadline_s=DAY_S)
+        last = await last_portion(self._host, work.plan, wish.rows)
+        if volume.content != "iso" or size == wanted_size(volume):
+            return last
+        row, _ = self._volume(work)
+        old, new = (row.description, row.config), (row.description, {**row.config, "size": str(size)})
+        return joined(last, transactions.update(row.id, self._host.member_id(), old, new))
 
     async def _refreshed(self, work: Work) -> None:
         await self._ask(DeleteSnapshot(self._volume(work)[1], MOMENT))

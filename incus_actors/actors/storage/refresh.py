@@ -15,12 +15,13 @@ from incus_actors.drivers.disk_room import while_checked
 from incus_actors.drivers.storage import trees
 from incus_actors.drivers.storage.backup_trees import set_apart
 from incus_actors.drivers.storage.base import MOMENT, Bounds, Nests, StorageDriver
-from incus_actors.drivers.storage.sizes import check_beside, own_size, room, too_much
+from incus_actors.drivers.storage.pool_threads import on_pool
+from incus_actors.drivers.storage.sizes import check_beside, disk_at, own_size, room, too_much
 from incus_actors.drivers.storage.specs import VolumeSpec
 
 
-async def refresh(driver: StorageDriver, wish: RefreshVolume) -> None:
-    """Do it. Raises what `bring` raises, and DriverError."""
+async def refresh(driver: StorageDriver, wish: RefreshVolume) -> int:
+    """Do it; return its size, which is less than before for a smaller ISO image. Raises what `bring` raises, and DriverError."""
     volume = wish.volume
     await driver.create_snapshot(volume, MOMENT)
     path = await driver.activate_volume(volume)
@@ -31,7 +32,10 @@ async def refresh(driver: StorageDriver, wish: RefreshVolume) -> None:
             await _bounded(driver, volume, wish.bring(snapshot, tree), tree)
         if volume.kind == "virtual-machine":
             await check_beside(path, volume.config)
-        if volume.is_disk and (size := own_size(volume)):
+        size = own_size(volume)
+        if volume.content == "iso" and not wish.new:
+            size = min(size, (await on_pool(disk_at, path))[1]) or size  # 0 would be no limit
+        if volume.is_disk and size:
             await driver.resize_volume(volume, size)  # raises if what has come is larger
         if snapshot:
             await driver.create_snapshot(volume, snapshot)
@@ -39,6 +43,7 @@ async def refresh(driver: StorageDriver, wish: RefreshVolume) -> None:
     await trees.sync(path)  # before the way back goes
     if wish.new:
         await driver.delete_snapshot(volume, MOMENT)
+    return size
 
 
 async def undo_refresh(driver: StorageDriver, wish: UndoRefresh) -> None:

@@ -273,10 +273,10 @@ class StorageActor(Actor):
             if message.moves:
                 self.context.run(_tidy(stack.pop_all()), name="storage: what has helped a volume here")
 
-    async def _refresh(self, message: RefreshVolume) -> None:
+    async def _refresh(self, message: RefreshVolume) -> int:
         driver = self._driver(message.volume.pool)
         await open_files.check_room(self._host, driver, message.volume)  # one that fails leaves a deleted volume
-        await refresh(driver, message)
+        return await refresh(driver, message)
 
     async def _restore(self, driver: StorageDriver, volume: VolumeSpec, snapshot: str) -> None:
         """Removing the old files of a directory takes longer than copying the new ones, and the instance would stand still for it."""
@@ -332,10 +332,10 @@ class StorageActor(Actor):
         self.context.self_ref.tell(ForgetImages())
 
 
-async def _within_size(work: Coroutine[Any, Any, None], volume: VolumeSpec) -> None:
+async def _within_size(work: Coroutine[Any, Any, object], volume: VolumeSpec) -> object:
     """Bring something into a volume. What is too much for its size is told in words that help."""
     try:
-        await work
+        return await work
     except DriverError as error:
         if os.strerror(errno.EDQUOT) not in str(error):
             raise

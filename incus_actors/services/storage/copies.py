@@ -104,9 +104,8 @@ class VolumeCopyService:
         spec = tools.spec(target)
         coming = replace(spec, config=(copy.snapshot or copy.source).config)
         if spec.is_disk and 0 < own_size(spec) < own_size(coming):  # before all of it has travelled
-            raise MemberError(
-                f'Volume "{target.name}" is smaller than its source', status=400, remedy='give it a larger "size"'
-            )
+            remedy = "delete it, and copy anew" if target.content == "iso" else 'give it a larger "size"'
+            raise MemberError(f'Volume "{target.name}" is smaller than its source', status=400, remedy=remedy)
         name = "" if copy.snapshot is None else copy.snapshot.name
         bring = self._refreshes.files.of(copy.source, name, counter(target.name, report))
         snapshots: Sequence[SnapshotRow] | None = None if name or post.source.volume_only else copy.snapshots

@@ -2,9 +2,12 @@
 
 from __future__ import annotations
 
+from contextlib import nullcontext
+
 import pytest
 from instance_kit import ignore
 
+from incus_actors.errors import MemberError
 from incus_actors.model.volumes import SnapshotsPost, VolumeSource, VolumesPost
 
 from .test_copies import pytestmark
@@ -39,3 +42,15 @@ async def test_a_snapshot_is_set_aside_under_a_name_that_is_free(machine, owner)
     await snapshots.create(at(owner), SnapshotsPost(name=f"replaced-{old.id}"))
     await refresh(machine)
     assert snapshots.names(at("v1")) == snapshots.names(at("v2"))
+
+
+@pytest.mark.parametrize(("comes", "size"), [(1000, 1000), (0, 3000), (4000, 3000)])
+async def test_an_iso_image_is_as_large_as_what_came_and_never_more_than_is_counted(machine, comes, size):
+    await make(machine, "v1", "iso", size="3000")
+    await make(machine, "v2", "iso", size="1000")
+    custom = machine.server.directory / "storage-pools/local/custom"
+    (custom / "default_v2/root.img").write_bytes(b"x" * comes)  # another server can send anything
+    with pytest.raises(MemberError) if comes > size else nullcontext():
+        await refresh(machine)
+    assert (custom / "default_v1/root.img").stat().st_size == size
+    assert machine.volumes.life.get(at("v1")).config == {"size": str(size)}

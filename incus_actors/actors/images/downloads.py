@@ -417,11 +417,10 @@ class DownloadsActor(Actor):
             source=source_of(origin, wish.follow),
             type=metadata.type,
         )
+        wished = transfers.as_wished(self._host.database(), known, wish, new)
         write = transactions.create if known is None else partial(transactions.adopt, known.id)
         try:
-            await self._host.commit(
-                joined(write(new, replaces=wish.replaces), room, same, transfers.as_wished(known, wish, new))
-            )
+            await self._host.commit(joined(write(new, replaces=wish.replaces), room, same, wished))
         except TransactionConflictError as conflict:
             if conflict.label == "alias":
                 taken = [name for name, _ in wish.aliases if queries.alias(self._host.database(), wish.project, name)]

@@ -18,11 +18,11 @@ from incus_actors.drivers.images.base import ImageFiles, ImageMetadata
 from incus_actors.drivers.images.sources import Offer
 from incus_actors.errors import NotFoundError
 from incus_actors.model.images import Image, ImageOrigin
-from incus_actors.model.transaction import NOTHING, Transaction
+from incus_actors.model.transaction import NOTHING, Transaction, joined
 from incus_actors.state.queries import images as queries
-from incus_actors.state.reader import Reader
+from incus_actors.state.reader import Reader, has_table
 from incus_actors.state.transactions import unchanged
-from incus_actors.state.transactions.images import NewImage, NewSource, amend
+from incus_actors.state.transactions.images import NewImage, NewSource, amend, set_filename
 
 if TYPE_CHECKING:
     from incus_actors.actors.images.downloads import Wish
@@ -93,9 +93,11 @@ def as_successor(db: Reader, wish: Wish, known: queries.ImageRecord | None) -> t
     return msgspec.structs.replace(wish, **now), same
 
 
-def as_wished(known: queries.ImageRecord | None, wish: Wish, new: NewImage) -> Transaction:
-    """Return what gives an image that is here already the expiry, properties and profiles that a wish names; the rest stays."""
+def as_wished(db: Reader, known: queries.ImageRecord | None, wish: Wish, new: NewImage) -> Transaction:
+    """Return what gives an image that is here already the file name, expiry, properties and profiles that a wish names; the rest stays."""
     if known is None:
         return NOTHING
     profile_ids = new.profile_ids if wish.names_profiles else None
-    return amend(known.id, time_of(wish.expires_at), wish.properties, profile_ids)
+    counted = has_table(db, "projects_usage")
+    named = set_filename(known.id, wish.filename, counted=counted) if wish.filename else NOTHING
+    return joined(amend(known.id, time_of(wish.expires_at), wish.properties, profile_ids), named)

@@ -144,6 +144,18 @@ def amend(
     return Transaction(tuple(statements), (_image_exists(image_id),), TOPICS)
 
 
+def set_filename(image_id: int, filename: str, *, counted: bool) -> Transaction:
+    """Return that change. `counted`: the database has `projects_usage`, whose triggers see a file name only come and go (m0006_usage.py)."""
+    count = Statement(
+        "UPDATE projects_usage SET bytes = bytes + length(CAST(? AS BLOB))"
+        " - (SELECT length(CAST(filename AS BLOB)) FROM images WHERE id = ?)"
+        " WHERE project_id = (SELECT project_id FROM images WHERE id = ?)",
+        (filename, image_id, image_id),
+    )
+    change = Statement("UPDATE images SET filename = ? WHERE id = ?", (filename, image_id))
+    return Transaction((count, change) if counted else (change,), (), TOPICS)
+
+
 def _named(new: NewImage) -> list[Statement]:
     return [
         Statement(

@@ -44,7 +44,7 @@ async def test_pushed(machine):
 
 @pytest.mark.parametrize("posts", [(WISHED, {}), ({}, WISHED)])
 async def test_fetched_also_if_it_is_here_already(machine, server, tls, posts):
-    fingerprint, filename = offer(server.root.parent), posts[0].get("filename", "incus.tar.xz")
+    fingerprint = offer(server.root.parent)
     for fields in posts:
         await machine.image_service.remotes.add("default", copied(server, tls, **fields), ignore, confined=False)
-    assert shown(machine, fingerprint) == WISHED | {"filename": filename}
+    assert shown(machine, fingerprint) == WISHED

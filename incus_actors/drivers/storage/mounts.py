@@ -97,3 +97,18 @@ async def unmount(target: Path) -> None:
             if asyncio.get_running_loop().time() > deadline:
                 raise
             await asyncio.sleep(0.05)
+
+
+async def wipe(device: str) -> None:
+    """Remove the signatures from a device. One that was just unmounted is busy until the last process has let go of its file system, as one
+    that has copied our mounts meanwhile. Raises CommandError if it stays so."""
+    deadline = asyncio.get_running_loop().time() + _BUSY_S
+    while True:
+        try:
+            await run("wipefs", "--all", device)
+        except CommandError as error:
+            if "busy" not in error.stderr or asyncio.get_running_loop().time() > deadline:
+                raise
+            await asyncio.sleep(0.05)
+        else:
+            return

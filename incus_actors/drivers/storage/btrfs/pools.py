@@ -125,7 +125,7 @@ class BtrfsPools(PathStorage):
             await self._mount(pool, source, target)
             await self._refuse_or_clear(pool, target)
         if ours or is_true(pool.config.get("source.wipe")):
-            await commands.run("wipefs", "--all", source)
+            await mounts.wipe(source)
         elif found.kind:
             raise DriverError(f'Source "{source}" isn\'t empty (it holds {found.kind}): set source.wipe to use it')
         await commands.run("mkfs.btrfs", "-q", "-L", pool.name[:200], source)

@@ -2,6 +2,9 @@
 
 from __future__ import annotations
 
+import asyncio
+import os
+
 import pytest
 from drivers_kit import mounts_naming
 
@@ -152,3 +155,14 @@ async def test_a_subvolume_that_is_there_already(driver, pool, tmp_path):
     (root / "plain").rmdir()
     run("btrfs", "subvolume", "delete", root / "given")
     await driver.delete_pool(pool)
+
+
+async def test_a_device_that_is_held_for_a_moment_is_waited_for(driver, tmp_path):
+    loop.make(disk := tmp_path / "disk", 200 << 20)
+    device = await loop.attach(disk)
+    asyncio.get_running_loop().call_later(0.5, os.close, os.open(device, os.O_RDONLY | os.O_EXCL))
+    try:
+        made = await driver.create_pool(PoolSpec("d", "btrfs", {"source": device, "source.wipe": "true"}))
+        await driver.delete_pool(PoolSpec("d", "btrfs", made))
+    finally:
+        await loop.detach(disk)

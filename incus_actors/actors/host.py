@@ -209,7 +209,7 @@ class Host(Struct, dict=True):
     member_id: Callable[[], int]
     location: Callable[[], str]
     driver: InstanceDrivers
-    storage: Mapping[str, StorageDriver]
+    storage: dict[str, StorageDriver]
     images: ImageStore
     lifecycle: Lifecycle
     clock_ns: Callable[[], int] = time.time_ns

@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import logging
 from collections.abc import Callable, Coroutine, Iterable
+from functools import partial
 from typing import Any, NamedTuple
 
 from msgspec.structs import replace
@@ -56,6 +57,7 @@ from incus_actors.domain.leases.rates import Comparison
 from incus_actors.domain.placement import Candidate
 from incus_actors.drivers.networks.neighbours import forget_unresolved
 from incus_actors.drivers.networks.netlink import in_thread
+from incus_actors.drivers.registry import probe_again
 from incus_actors.errors import ApiError
 from incus_actors.gateway.events.relay import EventRelay, EventRelayActor
 from incus_actors.gateway.image_transfer import MemberImages
@@ -106,6 +108,7 @@ def upper_actors(shared: Shared, host: Host, services: Services, pools: PoolKeep
     leader_tools = _leader_tools(shared, host, kinds, services.members.candidates)
     mover = lazy.built(Moves, services.instances.moves)
     fetcher = lazy.built(MemberImages, shared.forwarder)
+    probe = partial(probe_again, shared.drivers, shared.settings.directory)
     specs = [
         ChildSpec("events", lambda: EventRelayActor(relay)),
         shared.hooks.spec(),
@@ -115,7 +118,7 @@ def upper_actors(shared: Shared, host: Host, services: Services, pools: PoolKeep
             lambda: OfflineWatchActor(consensus=shared.consensus, database=kept, heartbeats=shared.heartbeats),
         ),
         ChildSpec(LEADER_PATH, lambda: LeadershipActor(leader_tools)),
-        ChildSpec(STORAGE_PATH, lambda: StorageActor(host)),
+        ChildSpec(STORAGE_PATH, lambda: StorageActor(host, probe)),
         ChildSpec(IMAGES_PATH, lambda: ImagesActor(host, fetcher)),
         ChildSpec(DOWNLOADS_PATH, lambda: DownloadsActor(host, shared.remote_images, check_image)),
         ChildSpec(KEEPER_PATH, lambda: ImageKeeperActor(host, shared.remote_images)),

@@ -24,7 +24,7 @@ from incus_actors.daemon.services import build_cluster, build_services
 from incus_actors.daemon.shared import Shared, build_host, build_shared
 from incus_actors.daemon.state_setup import prepare_state
 from incus_actors.drivers.qemu.host import KEY as EMULATION
-from incus_actors.drivers.registry import Drivers
+from incus_actors.drivers.registry import Drivers, probe_again
 from incus_actors.errors import UnavailableError
 from incus_actors.gateway.access import Access, read_trusted_certificates
 from incus_actors.gateway.events.hub import EventHub
@@ -139,6 +139,10 @@ def _services(shared: Shared, host: Host, keeper: PoolKeeper, hooks: DaemonHooks
 
 
 def _pool_keeper(shared: Shared) -> PoolKeeper:
+    async def probe(name: str) -> str:
+        await probe_again(shared.drivers, shared.settings.directory, name)
+        return shared.drivers.reasons[name].reason
+
     return PoolKeeper(
         consensus=shared.consensus,
         database=shared.database,
@@ -146,6 +150,7 @@ def _pool_keeper(shared: Shared) -> PoolKeeper:
         backend=StorageActorPools(shared.actors.ref(STORAGE_PATH)),
         drivers=frozenset(shared.drivers.storage),
         reasons={name: found.reason for name, found in shared.drivers.reasons.items() if not found.available},
+        probe=probe,
     )
 
 

@@ -141,7 +141,7 @@ def _server(shared: Shared, cluster: ClusterUseCases, config: ServerConfigServic
         identity=shared.identity,
         certificate=cluster.bootstrap.certificate,
         instance_driver=lambda: shared.drivers.instances.info,
-        storage_drivers={name: driver.info for name, driver in shared.drivers.storage.items()},
+        storage_drivers=lambda: {name: driver.info for name, driver in shared.drivers.storage.items()},
         firewall="nftables" if shared.networks.availability().available else "none",
     )
 

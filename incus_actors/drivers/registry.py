@@ -6,6 +6,7 @@ silence: every driver that is left out has its reason.
 
 from __future__ import annotations
 
+import asyncio
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
@@ -30,6 +31,8 @@ with lazy.imports():
     from incus_actors.drivers.storage.lvm.driver import LvmStorage
     from incus_actors.drivers.storage.zfs.driver import ZfsStorage
 
+_LATE = ("zfs", "lvm")
+
 
 class Drivers(Struct, frozen=True):
     """What the actors work with. `reasons`: every driver looked at → what was found."""
@@ -40,6 +43,15 @@ class Drivers(Struct, frozen=True):
     machines: QemuDriver
     reasons: dict[str, Availability] = field(default_factory=dict)
     lease_groups: LeaseGroups | None = None  #: None: instances can't be frozen from outside here
+
+
+async def probe_again(drivers: Drivers, directory: Path, name: str) -> StorageDriver | None:
+    """Return ZFS or LVM if it works by now: their services may come after the daemon. `reasons` says what was found."""
+    driver = _storage_drivers(directory).get(name) if name in _LATE and name in drivers.reasons else None
+    if driver is None:
+        return None
+    found = drivers.reasons[name] = await asyncio.to_thread(driver.availability)
+    return driver if found.available else None
 
 
 def choose_drivers(directory: Path, *, instance_driver: str = "", helper: NetworkHelper | None = None) -> Drivers:
@@ -60,7 +72,7 @@ def choose_drivers(directory: Path, *, instance_driver: str = "", helper: Networ
         raise MemberError(f"There is no instance driver {instance_driver}")
     if instance_driver and not reasons[instance_driver].available:
         raise MemberError(f"The instance driver {instance_driver} does not work: {reasons[instance_driver].reason}")
-    reasons |= {name: Availability(False, f"Required tool '{name}' is missing") for name in ("zfs", "lvm")}
+    reasons |= {name: Availability(False, f"Required tool '{name}' is missing") for name in _LATE}
     reasons |= {name: answer.result() for name, answer in asked.items()}
     machines = QemuDriver(directory, helper)
     return Drivers(

@@ -193,7 +193,7 @@ def _services(
         identity=identity,
         certificate=lambda: certificates.load_or_create(kit_directory, "server", "host"),
         instance_driver=lambda: driver,
-        storage_drivers={name: DriverInfo(name, "1") for name in ("btrfs", "dir")},
+        storage_drivers=lambda: {name: DriverInfo(name, "1") for name in ("btrfs", "dir")},
     )
     networks, network_changes, network_acls, network_forwards, network_leases = network_use_cases.build(
         consensus=consensus,

@@ -10,12 +10,13 @@ import asyncio
 import logging
 import sqlite3
 import uuid
+from collections.abc import Awaitable, Callable
 from typing import Final
 
 from incus_actors.actors.host import Host, pool_spec
 from incus_actors.domain.instance_config import is_true
 from incus_actors.domain.leases.leases import SHARED
-from incus_actors.drivers.storage.base import Recounts
+from incus_actors.drivers.storage.base import Recounts, StorageDriver
 from incus_actors.errors import ApiError, UnavailableError
 from incus_actors.state.queries import instances as queries
 from incus_actors.state.queries import warnings as warning_queries
@@ -29,11 +30,15 @@ AGAIN_MAX_S: Final = 30.0
 RECOUNT_S: Final = 5.0
 POOL_UNAVAILABLE: Final = 23  #: the number of this kind of warning (services/server/warnings.py shows it)
 
+#: Gives the driver of this name if it works by now.
+Probe = Callable[[str], Awaitable[StorageDriver | None]]
+
 
 class PoolWatch:
     """One life of a StorageActor."""
 
-    def __init__(self, host: Host) -> None:
+    def __init__(self, host: Host, probe: Probe | None) -> None:
+        self._probe = probe
         self.working = asyncio.Lock()  #: held by whoever makes a pool appear or go
         self._host = host
         self._wake = asyncio.Event()
@@ -53,7 +58,18 @@ class PoolWatch:
     async def mount(self) -> None:
         """Mount every pool and remove leftovers of a crash, before anybody works; what can't be done is noted."""
         for pool in self._pools():
-            await self._try(pool, first=True)
+            await self._try(pool, self._host.storage.get(pool.driver), first=True)
+
+    async def load(self, name: str) -> None:
+        """Ask again about a driver that did not work. Others get it only when its pools are as after `mount`."""
+        if self._probe is None or name in self._host.storage:
+            return
+        async with self.working:
+            if name not in self._host.storage and (driver := await self._probe(name)):
+                for pool in self._pools():
+                    if pool.driver == name:
+                        await self._try(pool, driver, first=True)
+                self._host.storage[name] = driver
 
     async def keep_sizes(self) -> None:
         """For ever: have drivers see to it that the sizes of volumes hold."""
@@ -87,16 +103,17 @@ class PoolWatch:
         return [pool for pool in queries.pools(self._host.database(), self._host.member_id()) if pool.usable]
 
     async def _again(self) -> None:
+        for name in sorted({pool.driver for pool in self._pools() if pool.id in self._missing}):
+            await self.load(name)
         for pool_id in list(self._missing):
             async with self.working:
                 pool = next((pool for pool in self._pools() if pool.id == pool_id), None)
                 if pool is None:
-                    del self._missing[pool_id]
+                    self._missing.pop(pool_id, None)
                 else:
-                    await self._try(pool)
+                    await self._try(pool, self._host.storage.get(pool.driver))
 
-    async def _try(self, pool: PoolRecord, *, first: bool = False) -> None:
-        driver = self._host.storage.get(pool.driver)
+    async def _try(self, pool: PoolRecord, driver: StorageDriver | None, *, first: bool = False) -> None:
         if driver is None:
             self._missing[pool.id] = f'{pool.name}: The storage driver "{pool.driver}" does not work here'
             return

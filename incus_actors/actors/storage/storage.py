@@ -51,7 +51,7 @@ from incus_actors.actors.storage.messages import (
     UpdatePool,
     VolumeUsage,
 )
-from incus_actors.actors.storage.pool_watch import PoolWatch
+from incus_actors.actors.storage.pool_watch import PoolWatch, Probe
 from incus_actors.actors.storage.unpacked import UnpackedImages, check_origin
 from incus_actors.drivers.base import DriverError
 from incus_actors.drivers.images.base import ImageFiles
@@ -84,13 +84,13 @@ class StorageActor(Actor):
 
     serves_many = True
 
-    def __init__(self, host: Host) -> None:
+    def __init__(self, host: Host, probe: Probe | None = None) -> None:
         self._host = host
         self._unpacking, self._of_tenants = asyncio.Semaphore(UNPACKS), asyncio.Semaphore(TENANTS_UNPACKS)
         self._tenants: weakref.WeakValueDictionary[str, asyncio.Lock] = weakref.WeakValueDictionary()
         self._locks: weakref.WeakValueDictionary[tuple[str, str, str], asyncio.Lock] = weakref.WeakValueDictionary()
         self._unsubscribe: Callable[[], None] | None = None
-        self._pools = PoolWatch(host)
+        self._pools = PoolWatch(host, probe)
         self._early = EarlyTrees(host.images)
         self._unpacked = UnpackedImages(host)
 
@@ -137,6 +137,8 @@ class StorageActor(Actor):
         return self.unhandled(message) if work is None else Later(_answer(work), for_asker=makes)
 
     async def _of_pool(self, message: CreatePool | UpdatePool | DeletePool | PoolUsage | SearchPool) -> object:
+        if isinstance(message, CreatePool):
+            await self._pools.load(message.pool.driver)
         if isinstance(message, DeletePool) and await on_pool(self._never_made, message.pool):
             return None
         driver = self._driver(message.pool)

@@ -105,7 +105,7 @@ class ServerInfoService:
         identity: Identity,
         certificate: Callable[[], KeyPair],
         instance_driver: Callable[[], Driver],
-        storage_drivers: Mapping[str, Driver],
+        storage_drivers: Callable[[], Mapping[str, Driver]],
         firewall: str = "none",
     ) -> None:
         self._config = config
@@ -186,7 +186,7 @@ class ServerInfoService:
     def _environment(self, project: str, addresses: list[str]) -> Environment:
         """Every command of a client asks first for this, and it hardly ever changes."""
         given = project, addresses, self.certificate(), self._instance_driver(), drivers(self._database)
-        key = given, self._identity.clustered, self._identity.server_name
+        key = given, self._identity.clustered, self._identity.server_name, self._storage_drivers()
         if self._shown is None or self._shown[0] != key:
             self._shown = key, self._made_of(*given)
         return self._shown[1]
@@ -219,11 +219,11 @@ class ServerInfoService:
             server_version=COMPATIBLE_VERSION,
             storage=" | ".join(used),
             storage_version=" | ".join(
-                self._storage_drivers[name].version for name in used if name in self._storage_drivers
+                self._storage_drivers()[name].version for name in used if name in self._storage_drivers()
             ),
             storage_supported_drivers=[
                 StorageDriverInfo(name=name, version=found.version)
-                for name, found in sorted(self._storage_drivers.items())
+                for name, found in sorted(self._storage_drivers().items())
             ],
         )
 

@@ -10,7 +10,7 @@ from __future__ import annotations
 import asyncio
 import logging
 import posixpath
-from collections.abc import Callable, Mapping
+from collections.abc import Awaitable, Callable, Mapping
 from typing import Final, Protocol
 
 from incus_actors.actors.plans.kinds import Kind, Step, Work
@@ -92,7 +92,7 @@ def visible(config: Mapping[str, str]) -> dict[str, str]:
 
 
 class PoolKeeper:
-    """`drivers` are the names of the kinds of pools that work here, `reasons` why others don't."""
+    """`drivers` are the names of the kinds of pools that work here, `reasons` why others don't; `probe` finds that out anew, "" if one does."""
 
     def __init__(
         self,
@@ -103,10 +103,12 @@ class PoolKeeper:
         backend: PoolBackend,
         drivers: frozenset[str],
         reasons: Mapping[str, str] | None = None,
+        probe: Callable[[str], Awaitable[str]] | None = None,
         members_s: float = MEMBERS_S,
     ) -> None:
         self.drivers = drivers
         self.reasons = reasons or {}
+        self._probe = probe
         self._consensus = consensus
         self._database = database
         self._identity = identity
@@ -115,6 +117,15 @@ class PoolKeeper:
         self._working = asyncio.Lock()
         self._unsubscribe: Callable[[], None] | None = None
         self._known: dict[int, Mapping[str, str]] = {}  #: pool id → our config of it, as the machine has it
+
+    async def look_for(self, driver: str) -> None:
+        """Ask again about a driver that did not work."""
+        if self._probe is None or driver in self.drivers or driver not in self.reasons:
+            return
+        if reason := await self._probe(driver):
+            self.reasons = {**self.reasons, driver: reason}
+        else:
+            self.drivers |= {driver}
 
     # -- following the rows -------------------------------------------------------------------------------------------
 

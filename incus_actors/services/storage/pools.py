@@ -142,6 +142,7 @@ class StoragePoolService:
 
         Raises BadRequestError, ConflictError (409), NotFoundError (target), MemberError (500, as Incus).
         """
+        await self._keeper.look_for(post.driver)
         config = self._check_new(post, target)
         if not self._identity.clustered:
             if target is not None:
@@ -202,6 +203,7 @@ class StoragePoolService:
 
     async def adopt(self, post: PoolsPost, caller: Caller | None = None) -> None:
         """Write down a pool that is there already, with whatever is in it. Raises BadRequestError, ConflictError, MemberError."""
+        await self._keeper.look_for(post.driver)
         shared, local = _split(self._check_new(post, None))
         own = (self._identity.member_id, local)
         found = transactions.define_pool(post.name, post.driver, post.description or "", shared, own, is_made=True)

@@ -7,11 +7,13 @@ from contextlib import nullcontext
 from pathlib import Path
 from types import SimpleNamespace
 from typing import Any, cast
+from unittest.mock import AsyncMock
 
 import pytest
 from instance_kit import machines, until
 
 from incus_actors.actors.host import STORAGE_PATH
+from incus_actors.actors.runtime.actor import ChildSpec
 from incus_actors.actors.storage import pool_watch
 from incus_actors.actors.storage.early import EARLY_MAX, EarlyTrees
 from incus_actors.actors.storage.messages import (
@@ -25,6 +27,7 @@ from incus_actors.actors.storage.messages import (
     RenameVolume,
     RestoreSnapshot,
 )
+from incus_actors.actors.storage.storage import StorageActor
 from incus_actors.drivers.base import DriverError
 from incus_actors.drivers.storage.specs import PoolSpec, VolumeSpec
 from incus_actors.errors import BadRequestError, MemberError, UnavailableError
@@ -281,3 +284,25 @@ async def test_a_restore_does_not_wait_for_the_old_files_to_go(machine, monkeypa
     assert not (path / "later").exists()
     may_go.set()
     await until(lambda: list(path.parent.iterdir()) == [path])
+
+
+@pytest.mark.parametrize("has_pool", [True, False])
+async def test_a_driver_that_works_only_later_needs_no_restart(machine, monkeypatch, has_pool):
+    monkeypatch.setattr(pool_watch, "AGAIN_S", 0.01)
+    late, works, usable_when_tidied = SlowStorage(), {}, []
+    late.activate_pool = AsyncMock()
+    late.reconcile = AsyncMock(side_effect=lambda _: usable_when_tidied.append("late" in machine.host.storage) or [])
+    late.create_pool = AsyncMock(return_value={})
+    if has_pool:
+        await machine.execute("INSERT INTO storage_pools (name, driver, state) VALUES ('s', 'late', 1)")
+        await machine.execute("INSERT INTO storage_pools_nodes (storage_pool_id, node_id, state) VALUES (2, 1, 1)")
+    await machine.server.actors.stop_child(STORAGE_PATH)
+    spec = ChildSpec(STORAGE_PATH, lambda: StorageActor(machine.host, AsyncMock(side_effect=works.get)))
+    storage, create = await machine.server.actors.start_child(spec), CreatePool(PoolSpec("t", "late"))
+    with pytest.raises(BadRequestError, match="Unknown storage driver"):
+        await storage.ask(create, deadline_s=5)
+    works["late"] = late
+    await until(lambda: not has_pool or "late" in machine.host.storage)
+    await storage.ask(create, deadline_s=5)
+    await storage.ask(CheckPool(PoolSpec("s", "late")), deadline_s=5)
+    assert usable_when_tidied == [False] * has_pool

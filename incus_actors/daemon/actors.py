@@ -6,7 +6,9 @@ Owns the list; called by parts.py once, started by member.py. Must hold no behav
 from __future__ import annotations
 
 import logging
+import sqlite3
 from collections.abc import Callable, Coroutine, Iterable
+from contextlib import suppress
 from functools import partial
 from typing import Any, NamedTuple
 
@@ -50,6 +52,7 @@ from incus_actors.actors.plans.actor import PlansActor
 from incus_actors.actors.plans.kinds import Kinds
 from incus_actors.actors.plans.messages import PLANS_PATH
 from incus_actors.actors.runtime.actor import ChildSpec
+from incus_actors.actors.runtime.supervisor import CalmWatch
 from incus_actors.actors.storage.storage import StorageActor
 from incus_actors.daemon.shared import Shared
 from incus_actors.domain.leases.concerns import Concern
@@ -130,6 +133,7 @@ def upper_actors(shared: Shared, host: Host, services: Services, pools: PoolKeep
         ChildSpec(PLANS_PATH, lambda: PlansActor(host, kinds)),  # after those that its steps ask: it stops first
         ChildSpec(EVACUATION_PATH, lambda: EvacuationActor(host, mover)),
         ChildSpec(STATES_PATH, lambda: InstanceStatesActor(host)),
+        ChildSpec("calm", lambda: CalmWatch(partial(_trouble_is_over, shared, warnings))),
     ]
     return [replace(spec, max_restarts=None) for spec in specs]  # whatever one of them meets, the others go on
 
@@ -242,3 +246,8 @@ def _warns_of_trouble(shared: Shared, warnings: WarningService) -> Callable[[str
         spawn(warn(path, cause), name="warn of a failing actor")
 
     return trouble
+
+
+async def _trouble_is_over(shared: Shared, warnings: WarningService) -> None:
+    with suppress(ApiError, sqlite3.OperationalError):  # it is said again
+        await warnings.tell(WarningKind.PART_FAILS, "", member_id=shared.identity.member_id)

@@ -6,9 +6,11 @@ in `cell.py`, for every actor with children. Must never do work of its own in `r
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+import asyncio
+from collections.abc import Awaitable, Callable, Sequence
 
 from incus_actors.actors.runtime.actor import Actor, ChildSpec, Strategy
+from incus_actors.actors.runtime.supervision import PAUSE_MAX_S, SOUND_S
 
 
 class Supervisor(Actor):
@@ -32,3 +34,26 @@ class Supervisor(Actor):
 def supervisor(name: str, children: Sequence[ChildSpec], *, strategy: Strategy = "one_for_one") -> ChildSpec:
     """Return the specification of a supervisor with these children: trees are data."""
     return ChildSpec(name, lambda: Supervisor(children, strategy=strategy), shutdown_s=5)
+
+
+class CalmWatch(Actor):
+    """Calls `over` whenever no actor was in trouble during a `wait`: so long that one has had its longest pause, and counts as sound again."""
+
+    def __init__(
+        self,
+        over: Callable[[], Awaitable[None]],
+        wait: Callable[[], Awaitable[None]] = lambda: asyncio.sleep(PAUSE_MAX_S + SOUND_S),
+    ) -> None:
+        self._over = over
+        self._wait = wait
+
+    async def started(self) -> None:
+        """Watch from the start: an earlier daemon may have been in trouble."""
+        self.context.run(self._watch(), name="is the trouble of actors over")
+
+    async def _watch(self) -> None:
+        while True:
+            before = self.context.system.troubles
+            await self._wait()
+            if self.context.system.troubles == before:
+                await self._over()

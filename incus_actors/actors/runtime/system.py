@@ -51,6 +51,7 @@ class ActorSystem:
         self.on_escalation: Callable[[Exception], None] | None = None
         #: Called with path and cause when an actor that is started again for ever dies again and again.
         self.on_trouble: Callable[[str, Exception | None], None] | None = None
+        self.troubles = 0  #: how often that was
         self._cells: dict[str, Cell] = {}
         self._root: Cell | None = None
 
@@ -96,6 +97,7 @@ class ActorSystem:
 
     def tell_trouble(self, path: str, cause: Exception | None) -> None:
         """Called by supervision: an actor keeps failing."""
+        self.troubles += 1
         if self.on_trouble is not None:
             self.on_trouble(path, cause)
 

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import itertools
+from unittest.mock import AsyncMock
 
 import pytest
 from actor_kit import DEADLINE_S, Diary, paths, running, specs_of, states, until
@@ -12,7 +13,7 @@ from incus_actors.actors.runtime import supervision
 from incus_actors.actors.runtime.actor import Actor, ChildSpec
 from incus_actors.actors.runtime.ref import ActorDeadError
 from incus_actors.actors.runtime.supervision import RestartIntensityError
-from incus_actors.actors.runtime.supervisor import supervisor
+from incus_actors.actors.runtime.supervisor import CalmWatch, supervisor
 from incus_actors.actors.runtime.system import ActorSystem
 
 
@@ -207,3 +208,14 @@ async def test_nobody_waits_for_who_is_away_for_long(monkeypatch: pytest.MonkeyP
         await until(lambda: cell.away if (cell := system.find("a")) is not None else False)
         with pytest.raises(ActorDeadError, match="a: crashed"):
             await system.ref("a").ask(("echo", 1), deadline_s=DEADLINE_S)
+
+
+async def test_trouble_is_over_when_nobody_has_failed_for_a_while() -> None:
+    over, steps = AsyncMock(), asyncio.Queue[None]()
+    async with running(ChildSpec("calm", lambda: CalmWatch(over, steps.get))) as system:
+        await asyncio.sleep(0)
+        system.tell_trouble("bad", None)
+        for told in (0, 1):
+            steps.put_nowait(None)
+            await until(steps.empty)
+            assert over.await_count == told

@@ -119,7 +119,7 @@ class Plans:
         """Go through a plan that was begun; `subject_id`: of the object that its beginning has made. Return the result of its
         steps. Raises ApiError, after everything was undone or while that is being tried again.
 
-        If whoever waits is cancelled, so is the plan. `stays` is called when that is about to become impossible; if it raises ApiError,
+        If whoever waits is cancelled, so is the plan, and he waits for its end. `stays` is called when that is about to become impossible; if it raises ApiError,
         everything is undone.
         """
         new = beginning.new
@@ -137,6 +137,7 @@ class Plans:
             return await actor.ask(Run(row, given, stays), deadline_s=WORK_S)
         except asyncio.CancelledError:
             actor.tell(Cancel(new.claim))
+            await self.settle(row.subject, row.subject_id)
             raise
 
     async def carry_out(

@@ -312,7 +312,7 @@ class InstanceCreator:
                     await ref.ask(Start(caller), deadline_s=WORK_S)
         except AskError as error:
             raise MemberError(f"The creation of the instance was interrupted: {error}") from error
-        except asyncio.CancelledError:
+        except asyncio.CancelledError:  # maybe before the plan was run
             await self._plans.settle("instance", instance_id)
             raise
 

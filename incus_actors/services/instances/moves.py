@@ -6,7 +6,6 @@ requests.py on the member that has the instance, and by evacuations, for as many
 
 from __future__ import annotations
 
-import asyncio
 from collections.abc import Collection, Mapping
 
 from msgspec import Struct
@@ -270,9 +269,6 @@ class InstanceMoveService:
                 problem = await self._plans.run(plan, options, stays=report.stays)
             except AskError as error:
                 raise MemberError(f"The move of the instance was interrupted: {error}") from error
-            except asyncio.CancelledError:
-                await self._plans.settle("instance", record.id)
-                raise
         # After a crash before this whoever removes the volume does it, or the next start.
         await host.forget_moved(record.project, record.name, record.type)
         await self._forget_backups([*(() if root is None else (root.id,)), *attached.ids])

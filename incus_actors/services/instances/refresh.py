@@ -6,7 +6,6 @@ that has the target; must never touch one that runs.
 
 from __future__ import annotations
 
-import asyncio
 from collections.abc import Sequence
 from functools import partial
 from pathlib import Path
@@ -102,9 +101,6 @@ class InstanceRefreshService:
                     await self._plans.run(plan, Refresh(bring, lambda record: taken_over(self._host, record, new)))
                 except AskError as error:
                     raise MemberError(f"The copy of the instance was interrupted: {error}") from error
-                except asyncio.CancelledError:
-                    await self._plans.settle("instance", target.id)
-                    raise
         for one in gone:
             await self._snapshots.delete_row(target, one)
         source = source_of(target.project, target.name)

@@ -162,11 +162,7 @@ class BackupStore:
             except DuplicateError:
                 raise ConflictError(taken) from None
             made = int(outcome.rows[0][0][0] or 0)
-            try:
-                await self._plans.run(plan, write, subject_id=made)
-            except asyncio.CancelledError:
-                await self._plans.settle("backup", made)
-                raise
+            await self._plans.run(plan, write, subject_id=made)
 
     def _chosen(self, post: BackupsPost) -> str:
         return post.compression_algorithm or self._algorithm()

@@ -242,10 +242,6 @@ class VolumeRefreshService:
             with tools.plans.new("volume.refresh", row.id, {SNAPSHOTS: "/".join(names)}) as plan:
                 here = transactions.still_here(row.id, tools.host.member_id())
                 await tools.commit(plan.in_(here, volume_snapshots_alone(row.id)))
-                try:
-                    await tools.plans.run(plan, Refresh(bring, rows))
-                except asyncio.CancelledError:
-                    await tools.plans.settle("volume", row.id)
-                    raise
+                await tools.plans.run(plan, Refresh(bring, rows))
         for one in gone:
             await self._snapshots.delete_row(row, one)

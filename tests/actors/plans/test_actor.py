@@ -75,8 +75,8 @@ async def died_at(mortal: Mortal, number: int, work: object, *kinds: Kind) -> bo
         died = mortal.dead.is_set()
         if died:
             task.cancel()
-        with contextlib.suppress(asyncio.CancelledError):
-            await task
+    with contextlib.suppress(asyncio.CancelledError):  # it waits for its plan as long as the actor is there
+        await task
     mortal.dies_at = 0
     return died
 
@@ -387,3 +387,16 @@ async def test_nor_does_one_that_pauses(mortal, monkeypatch):
         await mortal.propose(Transaction((Statement("DELETE FROM instances WHERE name = 'c1'"),)))
         await mortal.propose(Transaction((Statement(handed, ("instance.delete", 2)),), topics=("plans",)))
         await until(lambda: not mortal.rows())
+
+
+async def test_who_is_cancelled_goes_on_only_when_all_is_undone(mortal):
+    async def slowly(_work):
+        await asyncio.sleep(0.02)
+
+    steps = (mortal.step("rows", gone=FORGET), Step("files", lambda _: asyncio.Event().wait(), slowly))
+    async with mortal.life(Kind("instance.create", steps)) as plans:
+        task = spawn(create(plans), name="creation")
+        await until(lambda: mortal.made)
+        task.cancel()
+        await asyncio.wait({task})
+        assert (task.cancelled(), mortal.made, mortal.rows()) == (True, [], [])

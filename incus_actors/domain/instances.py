@@ -287,3 +287,9 @@ def check_volatile_kept(old: Config, new: Config) -> None:
     """Raise MemberError when a user's PUT drops volatile idmap keys."""
     if any(key.startswith("volatile.idmap.") and not new.get(key) for key in old):
         raise MemberError("Volatile idmap keys can't be deleted by the user")
+
+
+def only_removes(old: tuple[Config, Devices], new: tuple[Config, Devices]) -> bool:
+    """Return whether a change of keys and devices does nothing but take devices away."""
+    (keys, had), (new_keys, has) = old, new
+    return keys == new_keys and all(had.get(name) == device for name, device in has.items())

@@ -14,6 +14,7 @@ from msgspec.structs import replace
 from incus_actors.actors.host import Host
 from incus_actors.actors.instances import disks, nics
 from incus_actors.actors.instances.allowed import check_allowed
+from incus_actors.domain.instances import only_removes
 from incus_actors.errors import ApiError
 from incus_actors.state.queries.instances import InstanceRecord
 
@@ -114,7 +115,9 @@ class ProfileUpdate:
     async def _take(self, before: InstanceRecord, after: InstanceRecord, *, limits: bool = True) -> None:
         """Go from one to the other, or stay. Raises ApiError."""
         apply = self._apply if limits else self._plug
-        if not (self._certain and _only_loses(before, after)):  # what it keeps may have been forbidden since
+        if not (
+            self._certain and only_removes(_settings(before), _settings(after))
+        ):  # what it keeps may have been forbidden since
             await check(self._host, before, after)
         try:
             with nics.plugging(self._host, before, after):
@@ -144,11 +147,6 @@ async def check_stopped(host: Host, record: InstanceRecord, names: Iterable[str]
 def _settings(record: InstanceRecord) -> tuple[Mapping[str, str], Mapping[str, Device]]:
     config = {key: value for key, value in record.expanded_config.items() if not key.startswith("volatile.")}
     return config, record.expanded_devices
-
-
-def _only_loses(before: InstanceRecord, after: InstanceRecord) -> bool:
-    (old, had), (new, has) = _settings(before), _settings(after)
-    return old == new and all(had.get(name) == device for name, device in has.items())
 
 
 def _with(record: InstanceRecord, devices: Mapping[str, dict[str, str]]) -> InstanceRecord:

@@ -31,7 +31,7 @@ from incus_actors.actors.storage.messages import (
 )
 from incus_actors.actors.storage.plans import added
 from incus_actors.domain.instance_config import SAVED
-from incus_actors.domain.instances import expand_config, expand_devices, root_disk
+from incus_actors.domain.instances import expand_config, expand_devices, only_removes, root_disk
 from incus_actors.drivers.base import RunStatus
 from incus_actors.drivers.qemu.memory import check_saved
 from incus_actors.drivers.storage.base import MOMENT
@@ -85,14 +85,11 @@ def check_no_plan(host: Host, instance_id: int, message: object = None) -> None:
         return
     ownership = leases.ownership(host.database(), instance_id) if EXCLUSIVE[plan.kind] == "recover" else None
     check_free(ownership is None or not ownership.given, EXCLUSIVE[plan.kind])
-    if not (isinstance(message, Update) and _only_removes(host.record(instance_id), message)):
+    record = host.record(instance_id)
+    had = record.expanded_config, record.expanded_devices
+    if not (isinstance(message, Update) and only_removes(had, (message.config, message.devices))):
         remedy = f'{plan.error}; "incus config device remove" lets it begin without a device' if plan.error else ""
         raise BadRequestError('Instance is busy running a "recover" operation', remedy=remedy)
-
-
-def _only_removes(record: InstanceRecord, update: Update) -> bool:
-    had = record.expanded_devices
-    return update.config == record.expanded_config and all(had.get(name) == one for name, one in update.devices.items())
 
 
 def check_whole(host: Host, instance_id: int) -> None:

@@ -163,7 +163,7 @@ def check_group_name(name: str) -> None:
     for what, chars in (("slashes", "/"), ("spaces", " "), ("underscores", "_"), ("quotes", "'\"")):
         if any(char in name for char in chars):
             raise BadRequestError(f"Cluster group names may not contain {what}")
-    if name in (".", "..") or "*" in name:
+    if "*" in name:
         raise BadRequestError(f'Invalid cluster group name "{name}"')
     check_plain(name, "cluster group")
 

@@ -40,6 +40,8 @@ def one_line(text: str) -> str:
 def check_plain(name: str, what: str) -> None:
     """Raise BadRequestError `Invalid profile name 'a\\nb'` for a name that is more than one line, or can't be shown: it becomes
     part of tables, logs and URLs."""
+    if name in {".", ".."}:
+        raise BadRequestError(f'Invalid {what} name "{name}"')
     if not name.isprintable() or len(name.encode()) > NAME_BYTES_MAX:
         raise BadRequestError(f"Invalid {what} name {name!r}")
 

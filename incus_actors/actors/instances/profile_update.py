@@ -115,9 +115,8 @@ class ProfileUpdate:
     async def _take(self, before: InstanceRecord, after: InstanceRecord, *, limits: bool = True) -> None:
         """Go from one to the other, or stay. Raises ApiError."""
         apply = self._apply if limits else self._plug
-        if not (
-            self._certain and only_removes(_settings(before), _settings(after))
-        ):  # what it keeps may have been forbidden since
+        # What it keeps may have been forbidden since
+        if not (self._certain and only_removes(_settings(before), _settings(after))):
             await check(self._host, before, after)
         try:
             with nics.plugging(self._host, before, after):

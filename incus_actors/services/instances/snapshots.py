@@ -321,7 +321,11 @@ class InstanceSnapshotService:
 
     def check_restore(self, project: str, name: str, restore: str) -> None:
         """Raise NotFoundError before the operation begins. `restore`: "c1/s1", or "s1"."""
-        wanted = restore.rpartition("/")[2]
+        of, _, wanted = restore.rpartition("/")
+        if of not in ("", name):
+            raise NotFoundError(
+                f"Snapshot {restore} is not one of {name}", remedy='"incus copy" makes an instance of it'
+            )
         if not any(row.name == wanted for row in self.rows(self._life.record(project, name))):
             raise NotFoundError(f"Snapshot {name}/{wanted} does not exist")
 

@@ -257,8 +257,6 @@ def check_name(name: str) -> None:
         raise BadRequestError("No name provided")
     if "/" in name:
         raise BadRequestError("Profile names may not contain slashes")
-    if name in {".", ".."}:
-        raise BadRequestError(f'Invalid profile name "{name}"')
     check_plain(name, "profile")
 
 

@@ -268,8 +268,6 @@ def check_name(name: str) -> None:
             raise BadRequestError(f"Project names may not contain {word}")
     if name == "*":
         raise BadRequestError("Reserved project name")
-    if name in {".", ".."}:
-        raise BadRequestError(f'Invalid project name "{name}"')
     check_plain(name, "project")
 
 

@@ -324,10 +324,10 @@ class InstanceActor(Actor):
     async def _stopped(
         self, record: InstanceRecord, caller: Caller | None, action: str, keep_power: bool, *, saved: bool = False
     ) -> None:
-        """Record the end of an instance; an ephemeral one goes away."""
+        """Record the end of an instance; an ephemeral one goes away, unless it is to go on."""
         await self._host.guests.closed(self._id)
         await self._host.leases.ended(self._id)
-        if record.ephemeral and not keep_power:
+        if record.ephemeral and not (keep_power or saved):
             self._tell_all(action, record, caller)
             await self._remove(record)
             self._tell_all("instance-deleted", record, caller)

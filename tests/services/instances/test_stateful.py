@@ -193,3 +193,12 @@ async def test_its_saved_memory_goes_with_a_rebuild(api):
     await api("PUT", f"{ONE}/state", STOP)
     assert (await api("POST", f"{ONE}/rebuild", {"source": {"type": "none"}}))[0] == 200
     assert not (await api("GET", ONE))[1]["stateful"]
+
+
+async def test_an_ephemeral_one_stays_while_it_is_to_go_on(api):
+    await api("PATCH", ONE, {"ephemeral": True})
+    assert await change(api, **STOP) == ""
+    assert (await api("GET", ONE))[0] == 200
+    assert await change(api, action="start", stateful=True) == ""
+    await change(api, action="stop", force=True)
+    assert (await api("GET", ONE))[0] == 404

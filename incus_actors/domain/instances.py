@@ -47,6 +47,7 @@ DEVICES_MAX: Final = 1000
 ADDRESSES_MAX: Final = 2000
 SUPPORTED_TYPES: Final = PLUGGABLE | {"none"}  #: the others are known, but no driver can give them
 OF_MACHINES: Final = frozenset({"disk", "nic", "none", "proxy", "tpm"})
+_TYPES_OF: Final = {"container": SUPPORTED_TYPES, "virtual-machine": OF_MACHINES}
 #: Types of devices and nics that Incus, too, has for the other type of instance only.
 _NEVER_OF: Final = {"container": ("pci",), "virtual-machine": ("ipvlan", "unix-block", "unix-char", "unix-hotplug")}
 INSTANCE_TYPES: Final = {0: "container", 1: "virtual-machine"}
@@ -177,7 +178,7 @@ def _check_name_and_type(name: str, device: Mapping[str, str], instance_type: st
         raise BadRequestError(f'Failed loading device "{name}": Unsupported device type')
     if (device.get("nictype") if kind == "nic" else kind) in _NEVER_OF.get(instance_type, ()):
         raise BadRequestError("Unsupported device type")
-    if kind not in (OF_MACHINES if instance_type == "virtual-machine" else SUPPORTED_TYPES):
+    if kind not in _TYPES_OF.get(instance_type, SUPPORTED_TYPES | OF_MACHINES):  # a profile may be for either
         raise BadRequestError(f'Unsupported device type "{kind}"')
     if instance_type == "virtual-machine" and kind == "proxy" and not is_nat(device):
         raise BadRequestError("Only NAT mode is supported for proxies on VM instances")

@@ -11,6 +11,7 @@ import pytest
 from incus_actors.domain.instances import (
     ProfileLayer,
     canonical_devices,
+    check_each_device,
     check_expanded_devices,
     check_own_devices,
     check_volatile_kept,
@@ -128,3 +129,7 @@ def test_users_keep_the_idmap_keys():
     check_volatile_kept(old, {"volatile.idmap.next": "[]"})
     with pytest.raises(MemberError, match=r"^Volatile idmap keys can't be deleted by the user$"):
         check_volatile_kept(old, {"user.x": "1"})
+
+
+def test_a_profile_has_what_only_machines_can():
+    check_each_device({"t": {"type": "tpm"}}, None, "default", "")

@@ -44,8 +44,8 @@ async def test_life_of_a_profile(kit):
             'Device validation failed for "eth0": Failed loading device "eth0": Unsupported device type',
         ),
         (
-            ProfilesPost(name="p", devices={"g": {"type": "tpm"}}),
-            'Device validation failed for "g": Unsupported device type "tpm"',
+            ProfilesPost(name="p", devices={"g": {"type": "infiniband"}}),
+            'Device validation failed for "g": Unsupported device type "infiniband"',
         ),
         (
             ProfilesPost(name="p", devices={"eth0": {"type": "nic"}}),

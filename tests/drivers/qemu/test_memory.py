@@ -1,4 +1,4 @@
-"""A saved state may be a tenant's own work: a refresh brings it to a machine that was stopped with its memory."""
+"""A saved state may be a tenant's own work: a backup brings it in a snapshot."""
 
 from __future__ import annotations
 

@@ -20,6 +20,8 @@ from incus_actors.errors import BadRequestError
 from incus_actors.model.instances import InstanceSource
 from incus_actors.services.projects.guard import check_profile
 
+from .backups_kit import export, take_in
+
 pytestmark = pytest.mark.skipif(os.geteuid() != 0, reason="makes volumes with owners: run as root")
 
 ONE = "/1.0/instances/v1"
@@ -31,9 +33,9 @@ class RememberingDriver(MemoryDriver):
 
     async def start(self, spec: InstanceSpec) -> RunState:
         state = await super().start(spec)
-        there = (spec.volume_dir / "memory").exists() and spec.stateful
+        there = (spec.volume_dir / FILE).exists() and spec.stateful
         self.calls.append("goes on" if there else "begins anew")
-        (spec.volume_dir / "memory").unlink(missing_ok=True)
+        (spec.volume_dir / FILE).unlink(missing_ok=True)
         return state
 
     async def save(self, spec: InstanceSpec) -> None:
@@ -43,10 +45,10 @@ class RememberingDriver(MemoryDriver):
     @asynccontextmanager
     async def remembered(self, spec: InstanceSpec) -> AsyncIterator[None]:
         await self._call("remember", spec)
-        (spec.volume_dir / "memory").touch()
+        (spec.volume_dir / FILE).touch()
         yield
         if spec.disk_name in self.running:
-            (spec.volume_dir / "memory").unlink()
+            (spec.volume_dir / FILE).unlink()
 
 
 @pytest.fixture
@@ -202,3 +204,11 @@ async def test_an_ephemeral_one_stays_while_it_is_to_go_on(api):
     assert await change(api, action="start", stateful=True) == ""
     await change(api, action="stop", force=True)
     assert (await api("GET", ONE))[0] == 404
+
+
+async def test_a_snapshot_has_its_memory_after_export_and_import(machine, api):
+    os.truncate(machine.host.spec(machine.host.record(1)).volume_dir / "root.img", 1 << 20)
+    await api("POST", f"{ONE}/snapshots", {"name": "s1", "stateful": True})
+    await take_in(machine, await export(machine, "v1", compression_algorithm="none"), "v2")
+    assert (await api("PUT", "/1.0/instances/v2", {"restore": "s1", "stateful": True}))[1]["err"] == ""
+    assert machine.qemu.calls[-1] == "goes on"

@@ -201,6 +201,7 @@ def snapshot_of(found: Any, instance_type: str) -> NewInstanceSnapshot:
         expires_at="" if expires_at == ZERO_TIME else expires_at,
         config=config,
         devices=devices,
+        stateful=instance_type == "virtual-machine" and snapshot.get("stateful") is True,
     )
 
 

@@ -380,8 +380,10 @@ class KeepsMemory(InstanceDriver, Protocol):
     """What an InstanceDriver may have besides."""
 
     async def save(self, spec: InstanceSpec) -> None:
-        """Stop it, and keep what it has in its memory in its volume: a start with `spec.stateful` goes on with that. Raises InstanceBusyError,
-        DriverError: it runs on then."""
+        """Stop it with its memory in its volume: a start with `spec.stateful` goes on with that. Raises ApiError: it runs on then."""
+
+    async def check_saved(self, spec: InstanceSpec) -> None:
+        """Raise BadRequestError, DriverError unless it could go on with memory that is in `spec.volume_dir`, which is only read."""
 
     def remembered(self, spec: InstanceSpec) -> AbstractAsyncContextManager[None]:
         """Have it stand still for the length of the block, with what it has in its memory in its volume."""

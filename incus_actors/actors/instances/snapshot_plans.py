@@ -32,10 +32,8 @@ from incus_actors.actors.storage.messages import (
 from incus_actors.actors.storage.plans import added
 from incus_actors.domain.instance_config import SAVED
 from incus_actors.domain.instances import expand_config, expand_devices, only_removes, root_disk
-from incus_actors.drivers.base import RunStatus
-from incus_actors.drivers.qemu.memory import check_saved
+from incus_actors.drivers.base import KeepsMemory, RunStatus
 from incus_actors.drivers.storage.base import MOMENT
-from incus_actors.drivers.storage.pool_threads import on_pool
 from incus_actors.drivers.storage.sizes import own_size
 from incus_actors.drivers.storage.specs import VolumeSpec
 from incus_actors.errors import ApiError, BadRequestError, NotFoundError
@@ -202,13 +200,21 @@ class SnapshotPlans:
         """Kill it: what it would still write is lost anyway."""
         await self._attached.check(work)
         record, found = self._wanted(work)
-        if work.details.get(STATEFUL) and found is not None:  # its profiles don't go back
-            volume = self._host.volume_of(record)
-            async with self._host.storage[volume.pool.driver].readable(volume, found.name) as path:
-                await on_pool(check_saved, path, expand_config(record.layers, found.config))
+        if work.details.get(STATEFUL) and found is not None:
+            await self._check_saved(record, found)
         await ask_instance(self._system, work.subject_id, Settle())
         if self._runs(self._host.record(work.subject_id)):
             await ask_instance(self._system, work.subject_id, Stop(force=True, keep_power=True, by_plan=True))
+
+    async def _check_saved(self, record: InstanceRecord, found: InstanceSnapshotRow) -> None:
+        """Raise ApiError unless an instance could go on with the memory of a snapshot: its profiles don't go back."""
+        config = expand_config(record.layers, restored_config(record, found))
+        devices = expand_devices(record.layers, await restored_devices(self._host, record, found))
+        spec = self._host.spec(replace(record, expanded_config=config, expanded_devices=devices))
+        volume, driver = self._host.volume_of(record), self._host.driver.of(record.type)
+        if isinstance(driver, KeepsMemory):
+            async with self._host.storage[volume.pool.driver].readable(volume, found.name) as path:
+                await driver.check_saved(replace(spec, volume_dir=path))
 
     def _wanted(self, work: Work) -> tuple[InstanceRecord, InstanceSnapshotRow | None]:
         """Return an instance, and the snapshot that it goes back to; None: that was removed by other means in the middle of it."""

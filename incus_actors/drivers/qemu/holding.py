@@ -19,6 +19,7 @@ from msgspec import Struct
 from incus_actors import lazy
 from incus_actors.drivers.base import DriverError, InstanceSpec
 from incus_actors.drivers.qemu import memory, vsock
+from incus_actors.drivers.qemu.host import MachineHost
 from incus_actors.drivers.qemu.hypervisor import Hypervisor
 from incus_actors.drivers.qemu.layout import Layout
 from incus_actors.drivers.qemu.monitor import is_paused
@@ -29,6 +30,7 @@ from incus_actors.tasks import spawn
 
 with lazy.imports():
     from incus_actors.drivers.qemu import drive
+    from incus_actors.drivers.qemu.domain import definition
 
 FROZEN: Final = "frozen"
 HELD: Final = "held"  #: for a moment; says in which volume the memory of this moment is, if it is kept
@@ -41,6 +43,7 @@ _STILL_THERE: Final = re.compile(r"domain '.*' (is already|already exists)")
 class Holding(ABC):
     """What QemuDriver does with machines that don't run on."""
 
+    host: MachineHost
     _hypervisor: Hypervisor
 
     @abstractmethod
@@ -102,6 +105,14 @@ class Holding(ABC):
         finally:
             running.holders -= 1
             await self._go_on(running)
+
+    async def check_saved(self, spec: InstanceSpec) -> None:
+        """See KeepsMemory."""
+        self._check_fits(spec, await on_pool(memory.saved_layout, spec.volume_dir))
+
+    def _check_fits(self, spec: InstanceSpec, layout: Layout) -> None:
+        """Raise what a start with the memory of such a machine would be refused with."""
+        definition(spec, self.host.around(spec, self._run(spec), layout))
 
     def _to_hold(self, spec: InstanceSpec) -> RunningMachine:
         """Raises BadRequestError for one of two QEMUs: whoever holds a machine lets it go on afterwards."""

@@ -66,7 +66,7 @@ def _port(device: Element) -> int:
     return 0 if address is None else int(address.get("bus", "0"), 0)
 
 
-def check_size(layout: Layout, memory_mib: int, processors: int) -> None:
+def _check_size(layout: Layout, memory_mib: int, processors: int) -> None:
     """Raise BadRequestError unless it is that of a machine of this size."""
     if (memory_mib << 10, processors) != (layout.memory_kib, layout.processors):
         raise BadRequestError(
@@ -77,7 +77,7 @@ def check_size(layout: Layout, memory_mib: int, processors: int) -> None:
 
 def settle(domain: Element, layout: Layout) -> None:
     """Put the devices of a definition where they were. Raises BadRequestError if it is a machine of another size."""
-    check_size(layout, int(domain.findtext("memory", "0")), _processors(domain))
+    _check_size(layout, int(domain.findtext("memory", "0")), _processors(domain))
     kind, devices = domain.find("os/type"), domain.find("devices")
     fits = _MACHINE.fullmatch(layout.machine) and 0 < layout.ports <= _PORTS_MAX
     if kind is None or devices is None or not fits:

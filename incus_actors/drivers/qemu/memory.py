@@ -12,7 +12,6 @@ import os
 import stat
 import struct
 import time
-from collections.abc import Mapping
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Final
 
@@ -22,14 +21,15 @@ from incus_actors import lazy
 from incus_actors.drivers import commands
 from incus_actors.drivers.base import DriverError, InstanceSpec
 from incus_actors.drivers.processes import memory_total_bytes
-from incus_actors.drivers.qemu.layout import Layout, check_size, layout_of
+from incus_actors.drivers.qemu.layout import Layout, layout_of
 from incus_actors.drivers.qemu.monitor import ask
 from incus_actors.drivers.qemu.tree import read
 from incus_actors.drivers.storage.pool_threads import on_pool, open_on_pool
+from incus_actors.errors import BadRequestError
 from incus_actors.security.certificates import written_anew
 
 with lazy.imports():
-    from incus_actors.drivers.qemu.domain import memory_mib, processors
+    from incus_actors.drivers.qemu.domain import memory_mib
     from incus_actors.drivers.qemu.hotplug import lagging_disks
 
 if TYPE_CHECKING:
@@ -59,8 +59,7 @@ async def remembered(hypervisor: Hypervisor, spec: InstanceSpec, keys: Path) -> 
     return Remembered(layout_of(read(description)), {name: await on_pool((keys / name).read_text) for name in _KEYS})
 
 
-def put_keys(keys: Path, known: Remembered) -> None:
-    """Write the keys to where both ends of the talk with an agent have theirs. Raises DriverError, and writes none, unless they are like ours."""
+def _checked_keys(known: Remembered) -> dict[str, str]:
     texts: dict[str, str] = {}
     try:
         for end in ("server", "agent"):
@@ -68,6 +67,12 @@ def put_keys(keys: Path, known: Remembered) -> None:
             texts.update(zip(pair, written_anew(*(known.keys.get(name, "") for name in pair)), strict=True))
     except ValueError as error:
         raise DriverError("Its saved state is damaged") from error
+    return texts
+
+
+def put_keys(keys: Path, known: Remembered) -> None:
+    """Write the keys to where both ends of the talk with an agent have theirs. Raises DriverError, and writes none, unless they are like ours."""
+    texts = _checked_keys(known)
     keys.mkdir(mode=0o700, parents=True, exist_ok=True)
     for name, text in texts.items():
         (keys / name).write_text(text)
@@ -144,12 +149,14 @@ def open_saved(volume: Path, mode: int = os.O_RDWR) -> tuple[Remembered, int] | 
         raise DriverError("Its saved state is damaged") from error
 
 
-def check_saved(volume: Path, config: Mapping[str, str]) -> None:
-    """Raise BadRequestError, DriverError if a volume has memory that a machine with this config could not go on with."""
-    if found := open_saved(volume, os.O_RDONLY):  # it may be a snapshot
-        os.close(found[1])
-        count, _ = processors(config, os.cpu_count() or 1)
-        check_size(found[0].layout, memory_mib(config, memory_total_bytes()), count)
+def saved_layout(volume: Path) -> Layout:
+    """Return that of the machine whose memory a volume or a snapshot has. Raises BadRequestError if it has none, DriverError."""
+    found = open_saved(volume, os.O_RDONLY)
+    if found is None:
+        raise BadRequestError("Instance has no existing state to restore", remedy="restore it without --stateful")
+    os.close(found[1])
+    _checked_keys(found[0])
+    return found[0].layout
 
 
 async def save(hypervisor: Hypervisor, spec: InstanceSpec, keys: Path) -> None:

@@ -19,7 +19,7 @@ from incus_actors.drivers.base import DriverError, ExecRequest, InstanceSpec, Ru
 from incus_actors.drivers.lxc.config import host_interface
 from incus_actors.drivers.qemu import hotplug, unplug, vsock
 from incus_actors.drivers.qemu.driver import QemuDriver
-from incus_actors.drivers.qemu.memory import FILE, check_saved
+from incus_actors.drivers.qemu.memory import FILE
 from incus_actors.drivers.qemu.monitor import ask
 from incus_actors.errors import BadRequestError
 from incus_actors.testing.images.tiny_machine import tiny_machine
@@ -194,11 +194,11 @@ async def test_a_machine_has_what_it_was_given_and_hears_its_power_button(driver
         ["mount", "--bind", "-o", "ro", spec.volume_dir, spec.volume_dir]
     )  # as snapshots on btrfs are
     try:
-        check_saved(spec.volume_dir, spec.config)
+        await driver.check_saved(spec)
     finally:
         subprocess.check_call(["umount", spec.volume_dir])
     with pytest.raises(BadRequestError, match=r"and limits\.cpu=2"):
-        check_saved(spec.volume_dir, {**spec.config, "limits.cpu": "1"})
+        await driver.check_saved(replace(spec, config={**spec.config, "limits.cpu": "1"}))
     spec = replace(spec, stateful=True)
     await driver.start(spec)
     assert (await said(driver, spec, f"cat /tmp/x; touch /root/x && sync; {places}")).startswith("here\n")

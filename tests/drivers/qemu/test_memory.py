@@ -14,6 +14,7 @@ from cryptography.hazmat.primitives import serialization
 from incus_actors.drivers.base import DriverError
 from incus_actors.drivers.qemu import memory
 from incus_actors.drivers.qemu.layout import Layout
+from incus_actors.errors import BadRequestError
 from incus_actors.security.certificates import make_certificate
 
 
@@ -52,3 +53,11 @@ def test_its_keys_are_like_ours(tmp_path: Path) -> None:
     assert list(tmp_path.iterdir()) == []
     put(key)
     assert (tmp_path / "agent.crt").read_text() == certificate
+
+
+def test_a_snapshot_may_only_be_said_to_have_one(tmp_path: Path) -> None:
+    with pytest.raises(BadRequestError, match="no existing state"):
+        memory.saved_layout(tmp_path)
+    (tmp_path / memory.KNOWN).write_text('{"x":' + "[" * 30_000)
+    with pytest.raises(DriverError, match="damaged"):
+        memory.saved_layout(tmp_path)

@@ -38,6 +38,10 @@ class RememberingDriver(MemoryDriver):
         (spec.volume_dir / FILE).unlink(missing_ok=True)
         return state
 
+    async def check_saved(self, spec: InstanceSpec) -> None:
+        await self._call("check_saved", spec)
+        assert (spec.volume_dir / FILE).exists()
+
     async def save(self, spec: InstanceSpec) -> None:
         async with self.remembered(spec):
             del self.running[spec.disk_name]
@@ -152,8 +156,7 @@ async def test_back_to_a_snapshot_with_its_memory(machine, api):
 
 
 async def test_it_runs_on_if_it_could_not_go_on_with_the_memory_of_a_snapshot(machine, api):
-    volume = machine.host.volume_path(machine.host.volume_of(machine.host.record(1)))
-    (volume / KNOWN).write_text('{"x":' + "[" * 30_000)
+    machine.qemu.fail["check_saved"] = DriverError("Its saved state is damaged")
     await api("POST", f"{ONE}/snapshots", {"name": "s1", "stateful": True})
     assert (await api("PUT", ONE, {"restore": "s1", "stateful": True}))[1]["err"] == "Its saved state is damaged"
     assert "v1" in machine.qemu.running

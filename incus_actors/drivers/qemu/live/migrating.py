@@ -24,7 +24,6 @@ from incus_actors.domain.disk_devices import DRIVES
 from incus_actors.drivers.base import DriverError, InstanceSpec, Sockets
 from incus_actors.drivers.qemu import memory, vsock
 from incus_actors.drivers.qemu.holding import ARRIVING, LEAVING, PAUSED, Holding, resume
-from incus_actors.drivers.qemu.host import MachineHost
 from incus_actors.drivers.qemu.monitor import ask
 from incus_actors.drivers.qemu.running import RunningMachine
 from incus_actors.drivers.storage.base import DISK_FILE
@@ -57,8 +56,6 @@ class Shape(msgspec.Struct, frozen=True):
 
 class Migrating(Holding):
     """What QemuDriver does as drivers.base.MovesLive."""
-
-    host: MachineHost
 
     @abstractmethod
     async def _begin(

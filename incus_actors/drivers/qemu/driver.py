@@ -208,9 +208,10 @@ class QemuDriver(Migrating, ExitWatches[RunningMachine]):
             running.stops -= 1
 
     async def save(self, spec: InstanceSpec) -> None:
-        """Stop it, and keep what it has in its memory in its volume. Raises InstanceBusyError, DriverError: it runs on then."""
+        """Stop it, and keep what it has in its memory in its volume. Raises ApiError: it runs on then."""
         running = self._require(spec)
         if running.frozen:
+            await self._check_running_fits(spec)  # one that is refused stays frozen
             await self.unfreeze(spec)
         running.stops += 1
         try:

@@ -91,6 +91,7 @@ class Holding(ABC):
     @contextlib.asynccontextmanager
     async def remembered(self, spec: InstanceSpec) -> AsyncIterator[None]:
         """Have it stand still with its memory in its volume. It goes on at the end of the block, unless it was ended there. Raises DriverError."""
+        await self._check_running_fits(spec)  # first: without its virtual socket its commands end
         running = self._to_hold(spec)
         if running.frozen:
             raise BadRequestError("Instance is frozen")
@@ -109,6 +110,13 @@ class Holding(ABC):
     async def check_saved(self, spec: InstanceSpec) -> None:
         """See KeepsMemory."""
         self._check_fits(spec, await on_pool(memory.saved_layout, spec.volume_dir))
+
+    async def _check_running_fits(self, spec: InstanceSpec) -> None:
+        """Raise ApiError unless a start would make the machine that runs now: much of what has changed since only a start applies."""
+        self._require(spec)
+        layout = (await memory.remembered(self._hypervisor, spec, drive.keys_directory(spec))).layout
+        await memory.check_followed(spec, layout)
+        self._check_fits(spec, layout)
 
     def _check_fits(self, spec: InstanceSpec, layout: Layout) -> None:
         """Raise what a start with the memory of such a machine would be refused with."""

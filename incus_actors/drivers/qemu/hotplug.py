@@ -87,7 +87,8 @@ def _disks(spec: InstanceSpec) -> dict[str, dict[str, str]]:
 
 def lagging_disks(spec: InstanceSpec) -> list[str]:
     """Return the names of the disks that a running machine has and is not to have, or the other way round."""
-    return sorted(_noted(spec)[0].keys() ^ _disks(spec).keys())
+    there, wanted = _noted(spec)[0], _disks(spec)
+    return sorted(name for name in there.keys() | wanted.keys() if there.get(name) != wanted.get(name))
 
 
 async def resize(hypervisor: Hypervisor, spec: InstanceSpec) -> None:

@@ -6,11 +6,13 @@ not where a machine that begins anew has them. Must take nothing from a layout b
 
 from __future__ import annotations
 
+import hashlib
 import re
 from typing import TYPE_CHECKING, Final
 
-from msgspec import Struct
+from msgspec import Struct, field
 
+from incus_actors.drivers.base import guests_words
 from incus_actors.drivers.qemu.tree import tag
 from incus_actors.errors import BadRequestError
 
@@ -25,7 +27,7 @@ _NAME: Final = re.compile(r"[sv]d[a-z]{1,3}")
 
 class Layout(Struct, frozen=True):
     """`machine`: what QEMU calls this kind, with its version. `disks`: by serial number the name, and the port of one that has its own, else 0.
-    `nics`: by MAC address the port."""
+    `nics`: by MAC address the port. `parts`: what it is made of, by what users call that; only compared."""
 
     machine: str
     memory_kib: int
@@ -34,6 +36,7 @@ class Layout(Struct, frozen=True):
     disks: dict[str, tuple[str, int]]
     nics: dict[str, int]
     processors_max: int = 0
+    parts: dict[str, str] = field(default_factory=dict)
 
 
 def layout_of(domain: Element) -> Layout:
@@ -49,7 +52,42 @@ def layout_of(domain: Element) -> Layout:
             for disk in domain.iterfind("devices/disk")
         },
         nics={_attribute(nic, "mac", "address"): _port(nic) for nic in domain.iterfind("devices/interface")},
+        parts=_parts(domain),
     )
+
+
+def _parts(domain: Element) -> dict[str, str]:
+    """Return what has a share in a machine's memory: the same for a definition and for libvirt's description of what runs by it."""
+    words = [one.get("value", "") for one in domain.iter() if one.tag.endswith(("}arg", ":arg"))]
+    given = words[words.index("-sandbox") + 2 :] if "-sandbox" in words else []  # the last one of ours
+    nics = [
+        (nic.find("mtu") is None, _attribute(nic, "rom", "enabled") == "no")
+        for nic in domain.iterfind("devices/interface")
+    ]
+    found: dict[str, object] = {
+        "the use of KVM": domain.get("type") == "kvm",
+        "security.csm": domain.find("os/loader") is None,
+        "security.secureboot": _attribute(domain, "os/loader", "secure") == "yes",
+        "raw.qemu": hashlib.sha256(repr(given).encode()).hexdigest(),
+        "the TPM": domain.find("devices/tpm") is not None,
+        "the use of io.bus=usb": domain.find("devices/controller[@model='qemu-xhci']") is not None,
+        "nics": sorted(nics),
+    }
+    for disk in domain.iterfind("devices/disk"):
+        name = disk.findtext("serial", "").removeprefix("incus_")
+        found[f'device "{name}"'] = disk.get("device"), _attribute(disk, "target", "bus")
+    for directory in domain.iterfind("devices/filesystem/target"):
+        found[f'device "{directory.get("dir", "").removeprefix("incus_")}"'] = "directory"
+    return {name: str(value) for name, value in found.items()}
+
+
+def _check_parts(had: dict[str, str], has: dict[str, str]) -> None:
+    """Raise BadRequestError unless they are the same; older releases have not noted them."""
+    if had and (names := sorted({name for name, _ in had.items() ^ has.items()})):
+        raise BadRequestError(
+            f"It can't go on with its memory after the change of {guests_words(', '.join(names))}",
+            remedy="take that back, or start it anew without its memory",
+        )
 
 
 def _processors(domain: Element) -> int:
@@ -76,8 +114,9 @@ def _check_size(layout: Layout, memory_mib: int, processors: int) -> None:
 
 
 def settle(domain: Element, layout: Layout) -> None:
-    """Put the devices of a definition where they were. Raises BadRequestError if it is a machine of another size."""
+    """Put the devices of a definition where they were. Raises BadRequestError if it is a machine of another size, or of other parts."""
     _check_size(layout, int(domain.findtext("memory", "0")), _processors(domain))
+    _check_parts(layout.parts, _parts(domain))
     kind, devices = domain.find("os/type"), domain.find("devices")
     fits = _MACHINE.fullmatch(layout.machine) and 0 < layout.ports <= _PORTS_MAX
     if kind is None or devices is None or not fits:

@@ -159,16 +159,19 @@ def saved_layout(volume: Path) -> Layout:
     return found[0].layout
 
 
-async def save(hypervisor: Hypervisor, spec: InstanceSpec, keys: Path) -> None:
-    """Write the memory of a machine that stands still into its volume; return when the disk has it. Raises DriverError."""
-    found = await remembered(hypervisor, spec, keys)
-    if (began_mib := found.layout.memory_kib >> 10) != memory_mib(spec.config, memory_total_bytes()):
+async def check_followed(spec: InstanceSpec, layout: Layout) -> None:
+    """Raise DriverError if a running machine has another memory, or other disks, than it would be started with."""
+    if (began_mib := layout.memory_kib >> 10) != memory_mib(spec.config, memory_total_bytes()):
         text = f"It was started with limits.memory={began_mib}MiB, and could not go on from its state with another"
         raise DriverError(text, remedy="set that again, or restart it first")
     if names := await on_pool(lambda: lagging_disks(spec)):
         text = f'It has not followed the change of device "{names[0]}", and could not go on from its state'
         raise DriverError(text, remedy="take that back, or restart it first")
-    known = msgspec.json.encode(found)
+
+
+async def save(hypervisor: Hypervisor, spec: InstanceSpec, keys: Path) -> None:
+    """Write the memory of a machine that stands still into its volume; return when the disk has it. Raises DriverError."""
+    known = msgspec.json.encode(await remembered(hypervisor, spec, keys))
     if len(known) > KNOWN_BYTES_MAX:
         raise DriverError("It has too many devices to be stopped with its memory")
     try:

@@ -20,6 +20,7 @@ from incus_actors.drivers.qemu.domain import (
     interface,
     validate,
 )
+from incus_actors.drivers.qemu.layout import layout_of
 from incus_actors.drivers.qemu.running import user_of
 from incus_actors.errors import BadRequestError
 
@@ -325,3 +326,20 @@ def test_texts_stay_texts():
 def test_no_disk_is_faster_than_libvirt_can_count() -> None:
     """Its binding raised OverflowError, of which the instance's actor crashed."""
     assert speeds({"limits.read": "9" * 30 + "iops"})["read_iops_sec"] == 10**15
+
+
+@pytest.mark.parametrize(
+    ("spec", "firmware", "name"),
+    [
+        (machine({}), Firmware(Path("/c"), Path("/n"), Path("/e"), secure=True), "security.csm, security.secureboot"),
+        (machine({**PLAIN, "raw.qemu": "-device x"}), None, "raw.qemu"),
+        (machine(t={"type": "tpm"}), None, "the TPM"),
+        (machine(root={**ROOT, "io.bus": "virtio-blk"}), None, 'device "root"'),
+    ],
+)
+def test_memory_fits_only_a_machine_of_the_same_parts(spec, firmware, name):
+    place = replace(PLACE, firmware=firmware)
+    layout = replace(layout_of(tree(spec, place)), machine="pc-q35-7.2", memory_kib=1 << 20)
+    definition(spec, replace(place, layout=layout))
+    with pytest.raises(BadRequestError, match=f"after the change of {name}$"):
+        definition(machine(), replace(PLACE, layout=layout))

@@ -182,6 +182,8 @@ async def test_a_machine_has_what_it_was_given_and_hears_its_power_button(driver
         await driver.save(replace(spec, config={**spec.config, "limits.memory": "99MiB"}))
     with pytest.raises(DriverError, match='has not followed the change of device "gone"'):
         await driver.save(replace(spec, devices={**spec.devices, "gone": gone}))
+    with pytest.raises(BadRequestError, match=r"after the change of security\.csm$"):
+        await driver.save(replace(spec, config={**spec.config, "security.csm": "false"}))
     async with driver.remembered(spec):  # for a snapshot
         assert (spec.volume_dir / FILE).exists()
         left = {"driver": "null-co", "node-name": "memory"}  # as by a daemon that is killed now

@@ -48,6 +48,9 @@ class Machine(Holding):
 
     _require = _find
 
+    async def _check_running_fits(self, spec: InstanceSpec) -> None:
+        """It does."""
+
 
 async def test_a_snapshot_with_its_memory_lets_nobody_go_on_whose_disk_is_read(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch

@@ -25,7 +25,7 @@ DESCRIPTION = f"""<domain><memory unit='KiB'>1048576</memory><vcpu placement='st
 <interface><mac address='{MAC.format(1)}'/><address type='pci' bus='0x05'/></interface>
 <interface><mac address='{MAC.format(0)}'/><address type='pci' bus='0x06'/></interface>
 </devices></domain>"""
-LAYOUT = layout_of(ElementTree.fromstring(DESCRIPTION))
+LAYOUT = replace(layout_of(ElementTree.fromstring(DESCRIPTION)), parts={})
 
 
 def going_on(layout: Layout, *, kernel_vsock: bool = False, **config: str) -> ElementTree.Element:

@@ -38,7 +38,7 @@ from incus_actors.actors.instances.messages import (
 )
 from incus_actors.actors.instances.plans import check_pool, rename
 from incus_actors.actors.instances.snapshot_plans import check_no_plan
-from incus_actors.actors.instances.stateful import check_stateful, has_memory
+from incus_actors.actors.instances.stateful import check_freeze, check_stateful, has_memory
 from incus_actors.actors.instances.updates import Updates
 from incus_actors.actors.plans.plans import Plans
 from incus_actors.actors.runtime.actor import Actor, Later
@@ -178,10 +178,13 @@ class InstanceActor(Actor):
     async def _record(self) -> None:
         """Record what could not be until now, if it is still so."""
         try:
-            runs = self._host.status(self._host.record(self._id)) is not RunStatus.STOPPED
+            record = self._host.record(self._id)
+            power = "STOPPED" if self._host.status(record) is RunStatus.STOPPED else "RUNNING"
+            if power == "RUNNING" and self._clean_stop is None and has_memory(self._host, record, stateful=False):
+                self._unrecorded[SAVED] = None
             if self._unrecorded and (self._clean_stop is not None or not self._host.consensus().status().leader):
                 self._record_later({})  # nobody is to wait behind an attempt that can't succeed
-            elif self._unrecorded.get(_POWER) == ("RUNNING" if runs else "STOPPED"):
+            elif self._unrecorded and self._unrecorded.get(_POWER, power) == power:
                 await self._set_keys({})
         except (NotFoundError, ConflictError):
             return  # it is another member's now
@@ -367,19 +370,9 @@ class InstanceActor(Actor):
 
     async def _freeze(self, message: Freeze) -> None:
         record = self._ready()
-        status = self._host.status(record)
-        noun = "container" if record.type == "container" else "instance"
-        if status is RunStatus.STOPPED:
-            raise BadRequestError(f"The {'instance' if message.frozen else noun} isn't running")
-        spec = self._host.spec_or_less(record)
-        if message.frozen:
-            if status is RunStatus.FROZEN:
-                raise BadRequestError(f"The {noun} is already frozen")
-            await self._host.driver.freeze(spec)
-        else:
-            if status is RunStatus.RUNNING:
-                raise BadRequestError(f"The {noun} is already running")
-            await self._host.driver.unfreeze(spec)
+        check_freeze(self._host, record, frozen=message.frozen)
+        change = self._host.driver.freeze if message.frozen else self._host.driver.unfreeze
+        await change(self._host.spec_or_less(record))
         self._tell_all("instance-paused" if message.frozen else "instance-resumed", record, message.caller)
 
     async def _exited(self, pid: int) -> None:

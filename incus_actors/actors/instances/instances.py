@@ -212,6 +212,8 @@ class InstancesSupervisor(Actor):
         for record, status in zip(fine, statuses, strict=True):
             if status is not RunStatus.STOPPED:
                 await self._note_power(record, "RUNNING")
+                if record.stateful:  # the last daemon has died in a start or a stop with its memory
+                    (await self._ref(record)).tell(Record())
                 (await self._ref(record)).tell(ProfilesChanged())  # they may have been changed while we were away
             elif (_should_run(record) or self._has_rebooted(record)) and not evacuated:
                 wanted.append(record)

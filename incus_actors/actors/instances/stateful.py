@@ -1,4 +1,4 @@
-"""Whether an instance may be stopped with what it has in its memory, and go on with it.
+"""Whether an instance may be frozen or stopped with what it has in its memory, and go on with it.
 
 Owns the rules, for whatever door a request comes through; used by InstanceActor and for snapshots. Must never change anything.
 """
@@ -10,7 +10,7 @@ from incus_actors.domain.disk_devices import state_bytes
 from incus_actors.domain.instance_config import is_true
 from incus_actors.domain.instances import root_disk
 from incus_actors.drivers import processes
-from incus_actors.drivers.base import KeepsMemory
+from incus_actors.drivers.base import KeepsMemory, RunStatus
 from incus_actors.drivers.qemu.domain import memory_mib
 from incus_actors.errors import BadRequestError
 from incus_actors.state.queries.instances import InstanceRecord
@@ -39,3 +39,13 @@ def has_memory(host: Host, record: InstanceRecord, stateful: bool) -> bool:
         if not record.stateful:
             raise BadRequestError("Instance has no existing state to restore")
     return record.stateful and record.type == "virtual-machine"
+
+
+def check_freeze(host: Host, record: InstanceRecord, *, frozen: bool) -> None:
+    """Raise BadRequestError unless an instance can become `frozen`, or go on."""
+    status = host.status(record)
+    noun = "container" if record.type == "container" else "instance"
+    if status is RunStatus.STOPPED:
+        raise BadRequestError(f"The {'instance' if frozen else noun} isn't running")
+    if status is (RunStatus.FROZEN if frozen else RunStatus.RUNNING):
+        raise BadRequestError(f"The {noun} is already {'frozen' if frozen else 'running'}")

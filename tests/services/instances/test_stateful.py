@@ -215,3 +215,10 @@ async def test_a_snapshot_has_its_memory_after_export_and_import(machine, api):
     await take_in(machine, await export(machine, "v1", compression_algorithm="none"), "v2")
     assert (await api("PUT", "/1.0/instances/v2", {"restore": "s1", "stateful": True}))[1]["err"] == ""
     assert machine.qemu.calls[-1] == "goes on"
+
+
+async def test_one_that_is_found_running_has_no_saved_memory(machine, api):
+    await change(api, **STOP)
+    await machine.qemu.start(machine.host.spec(machine.host.record(1)))  # and the daemon dies
+    await machine.restart()
+    await until(lambda: not machine.host.record(1).stateful)

@@ -23,6 +23,7 @@ class CleanStop:
     def __init__(self, *, by_plan: bool = False, saves: bool = False) -> None:
         self._by_plan = by_plan
         self._saves = saves
+        self.saved = False  #: it has stopped with its memory
         self.impatient = asyncio.Event()
         self.done = asyncio.Event()
 
@@ -72,6 +73,7 @@ class CleanStop:
                 failure = stopping.result()
                 if failure is not None:
                     raise failure
+                self.saved = stateful
                 return
             stopping.cancel()
             await asyncio.wait({stopping})

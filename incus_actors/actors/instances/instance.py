@@ -301,11 +301,18 @@ class InstanceActor(Actor):
 
     async def _stop_cleanly(self, record: InstanceRecord, message: Stop, clean: CleanStop) -> None:
         try:
+            if message.stateful:  # first: afterwards this daemon may be dead or alone, and a start would begin anew
+                await self._set_keys({SAVED: "true"})
             await self._clean_or_killed(
                 record, message.timeout_s, clean, hurry=message.by_plan, stateful=message.stateful
             )
-            await self._stopped(record, message.caller, "instance-shutdown", message.keep_power, saved=message.stateful)
+            await self._stopped(record, message.caller, "instance-shutdown", message.keep_power, saved=clean.saved)
+            if message.stateful and not clean.saved:
+                raise BadRequestError("The instance was stopped by force before its memory was saved")
         finally:
+            if message.stateful and not clean.saved:
+                self._unrecorded[SAVED] = None
+                self.context.self_ref.tell(Record())
             self._stop_is_over(clean)
 
     def _stop_is_over(self, clean: CleanStop) -> None:
@@ -335,11 +342,9 @@ class InstanceActor(Actor):
             await self._remove(record)
             self._tell_all("instance-deleted", record, caller)
             return
-        keys: dict[str, str | None] = {SAVED: "true"} if saved else {}
         if not keep_power:
-            keys |= {_POWER: "STOPPED", "volatile.last_state.ready": "false"}
+            keys: dict[str, str | None] = {_POWER: "STOPPED", "volatile.last_state.ready": "false"}
             keys |= {**nics.running_keys(self._host, record, None), **held_keys(self._host, record)}
-        if keys:
             self._record_later(keys)  # if it can't be now
             await self._set_keys({})
         self._tell_all(action, record, caller)

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import os
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
@@ -19,6 +20,7 @@ from incus_actors.drivers.qemu.memory import FILE, KNOWN
 from incus_actors.errors import BadRequestError
 from incus_actors.model.instances import InstanceSource
 from incus_actors.services.projects.guard import check_profile
+from incus_actors.tasks import spawn
 
 from .backups_kit import export, take_in
 
@@ -100,6 +102,7 @@ async def test_a_stop_that_fails_leaves_it_running(machine, api):
     assert "no room" in await change(api, **STOP)
     assert (await api("GET", ONE))[1]["status"] == "Running"
     assert "v1" in machine.qemu.watches
+    await until(lambda: not machine.host.record(1).stateful)
 
 
 async def test_it_is_refused_without_the_key(machine, api):
@@ -221,4 +224,29 @@ async def test_one_that_is_found_running_has_no_saved_memory(machine, api):
     await change(api, **STOP)
     await machine.qemu.start(machine.host.spec(machine.host.record(1)))  # and the daemon dies
     await machine.restart()
+    await until(lambda: not machine.host.record(1).stateful)
+
+
+async def test_its_memory_counts_though_nothing_is_recorded_after_the_stop(machine, api, monkeypatch):
+    commit = type(machine.host).commit
+
+    async def while_it_runs(*given, **more):
+        if not machine.qemu.running:
+            raise DriverError("the other members are down already")
+        return await commit(*given, **more)
+
+    await api("PATCH", ONE, {"config": {"boot.host_shutdown_action": "stateful-stop"}})
+    monkeypatch.setattr(type(machine.host), "commit", while_it_runs)
+    await machine.server.actors.ref(INSTANCES_PATH).ask(StopAll(), deadline_s=60)
+    await machine.restart(monkeypatch.undo)
+    await until(lambda: machine.qemu.running)
+    assert machine.qemu.calls[-1] == "goes on"
+
+
+async def test_one_that_is_killed_meanwhile_is_not_said_to_be_saved(machine, api):
+    machine.qemu.hold["remember"] = asyncio.Event()
+    saving = spawn(change(api, **STOP), name="saving")
+    await until(lambda: "remember v1" in machine.qemu.calls)
+    assert await change(api, action="stop", force=True) == ""
+    assert "before its memory was saved" in await saving
     await until(lambda: not machine.host.record(1).stateful)

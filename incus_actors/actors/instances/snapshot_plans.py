@@ -257,7 +257,8 @@ class SnapshotPlans:
         if self._runs(record):
             raise BadRequestError("Failed getting exclusive access to target instance: Instance is running")
         await self._ask(RefreshVolume(self._host.volume_of(record), added(work), wish.bring))
-        return await last_portion(self._host, work.plan, wish.rows(record))
+        anew = instance_transactions.set_keys(record.id, record.node_id, {SAVED: None})  # its own memory is gone
+        return await last_portion(self._host, work.plan, [*wish.rows(record), anew])
 
     async def _refreshed(self, work: Work) -> None:
         await self._ask(DeleteSnapshot(self._host.volume_of(self._host.record(work.subject_id)), MOMENT))

@@ -250,3 +250,13 @@ async def test_one_that_is_killed_meanwhile_is_not_said_to_be_saved(machine, api
     assert await change(api, action="stop", force=True) == ""
     assert "before its memory was saved" in await saving
     await until(lambda: not machine.host.record(1).stateful)
+
+
+async def test_its_saved_memory_goes_with_a_refresh(machine, api):
+    await machine.create("v2", type="virtual-machine", source=InstanceSource(type="none"))
+    for number in (1, 2):
+        os.truncate(machine.host.spec(machine.host.record(number)).volume_dir / "root.img", 1 << 20)
+    await change(api, **STOP)
+    source = {"type": "copy", "source": "v2", "refresh": True}
+    assert (await api("POST", "/1.0/instances", {"name": "v1", "source": source}))[1]["err"] == ""
+    assert not (await api("GET", ONE))[1]["stateful"]

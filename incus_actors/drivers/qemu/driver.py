@@ -41,7 +41,7 @@ from incus_actors.drivers.networks.network_helper import NetworkHelper
 from incus_actors.drivers.qemu import vsock
 from incus_actors.drivers.qemu.console import Consoles
 from incus_actors.drivers.qemu.display import Display, connect, picture
-from incus_actors.drivers.qemu.holding import FROZEN, saved_memory
+from incus_actors.drivers.qemu.holding import FROZEN, LOADING, saved_memory
 from incus_actors.drivers.qemu.host import MachineHost
 from incus_actors.drivers.qemu.hypervisor import Hypervisor
 from incus_actors.drivers.qemu.live.migrating import Migrating
@@ -346,6 +346,9 @@ class QemuDriver(Migrating, ExitWatches[RunningMachine]):
         """After a daemon restart: return those that still run, and find out whether KVM works."""
         spawn(self._look(), name="look for KVM")
         alive = [spec for spec in specs if self._find(spec) is not None]
+        for spec in [spec for spec in alive if (self._run(spec) / LOADING).exists()]:
+            await self._undo(spec)  # its volume still has the memory
+            alive.remove(spec)
         for spec in specs:
             if spec not in alive:
                 await self._clean(spec)

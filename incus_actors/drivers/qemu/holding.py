@@ -34,6 +34,7 @@ with lazy.imports():
 
 FROZEN: Final = "frozen"
 HELD: Final = "held"  #: for a moment; says in which volume the memory of this moment is, if it is kept
+LOADING: Final = "loading"  #: it has not got all of its saved memory yet, and must never run so
 LEAVING: Final = "leaving"  #: for another member, which may have all of it already
 ARRIVING: Final = "arriving"  #: from another member, which may still keep it
 PAUSED: Final = 1  #: VIR_DOMAIN_START_PAUSED
@@ -150,8 +151,10 @@ class Holding(ABC):
             await self._create_anew(spec, xml, 0)
             return
         (self._run(spec) / HELD).write_text(str(spec.volume_dir))
+        (self._run(spec) / LOADING).touch()
         await self._create_anew(spec, xml, PAUSED)
         await memory.transfer(self._hypervisor, spec.disk_name, "snapshot-load", saved.file)
+        (self._run(spec) / LOADING).unlink()
         await self._let_go(spec)
 
     async def _create_anew(self, spec: InstanceSpec, xml: str, flags: int) -> None:

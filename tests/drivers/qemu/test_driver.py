@@ -17,7 +17,7 @@ from msgspec.structs import replace
 
 from incus_actors.drivers.base import DriverError, ExecRequest, InstanceSpec, RunStatus
 from incus_actors.drivers.lxc.config import host_interface
-from incus_actors.drivers.qemu import hotplug, unplug, vsock
+from incus_actors.drivers.qemu import hotplug, memory, unplug, vsock
 from incus_actors.drivers.qemu.driver import QemuDriver
 from incus_actors.drivers.qemu.memory import FILE
 from incus_actors.drivers.qemu.monitor import ask
@@ -202,6 +202,9 @@ async def test_a_machine_has_what_it_was_given_and_hears_its_power_button(driver
     with pytest.raises(BadRequestError, match=r"and limits\.cpu=2"):
         await driver.check_saved(replace(spec, config={**spec.config, "limits.cpu": "1"}))
     spec = replace(spec, stateful=True)
+    with patch.object(memory, "transfer", side_effect=EOFError), patch.object(driver, "_undo"), pytest.raises(EOFError):
+        await driver.start(spec)  # by a daemon that dies before the memory is read
+    assert await driver.recover([spec]) == []
     await driver.start(spec)
     assert (await said(driver, spec, f"cat /tmp/x; touch /root/x && sync; {places}")).startswith("here\n")
     assert not (spec.volume_dir / FILE).exists()

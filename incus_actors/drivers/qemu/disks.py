@@ -65,6 +65,17 @@ def disks(spec: InstanceSpec, agent_drive: Path) -> Iterator[Element]:
         yield _drive(cloud_drive(spec), letters["sd"] + 1, "incus_cloud-init")
 
 
+def check_serials(spec: InstanceSpec) -> None:
+    """Raise BadRequestError if two disks would have one serial number: by that they are unplugged, slowed down, and put where they were."""
+    taken = {serial("agent"), *([serial("cloud-init")] if needs_cloud_drive(spec) else [])}
+    for name, device in sorted(spec.devices.items()):
+        if device.get("type") == "disk" and device.get("source") not in DRIVES:
+            if serial(name) in taken:
+                text = f'Device "{name}": the virtual machine knows another disk as "{serial(name)}"'
+                raise BadRequestError(text, remedy="give it another name")
+            taken.add(serial(name))
+
+
 def check_plain(spec: InstanceSpec) -> None:
     """Raise DriverError if a volume of a machine has a link, a node or a pipe as its disk: QEMU would open that as root. Nothing should leave one there."""
     for name, device in spec.devices.items():

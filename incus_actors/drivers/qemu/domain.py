@@ -23,6 +23,7 @@ from incus_actors.drivers.qemu.disks import (
     BUSES,
     CACHES,
     boot_order,
+    check_serials,
     directories,
     disks,
     is_directory,
@@ -122,6 +123,7 @@ def validate(spec: InstanceSpec) -> None:
     _given_arguments(config)
     for name, device in sorted(spec.devices.items()):
         _check_device(name, device)
+    check_serials(spec)
     if len(directories(spec)) > SHARES_MAX:
         raise BadRequestError(f"Virtual machines can't be given more than {SHARES_MAX} directories by this server")
 

@@ -343,3 +343,9 @@ def test_memory_fits_only_a_machine_of_the_same_parts(spec, firmware, name):
     definition(spec, replace(place, layout=layout))
     with pytest.raises(BadRequestError, match=f"after the change of {name}$"):
         definition(machine(), replace(PLACE, layout=layout))
+
+
+@pytest.mark.parametrize("names", [("a/b", "a-b"), ("agent",)])
+def test_no_two_disks_have_one_serial_number(names):
+    with pytest.raises(BadRequestError, match="knows another disk as"):
+        tree(machine(**{name: {"type": "disk", "source": "/srv/x.img"} for name in names}))

@@ -280,7 +280,9 @@ class AgentFiles(FileHelper):
         if kind == "symlink":
             await sftp.ask(_SYMLINK, _text(self._fields["target"].encode()), path)
         elif kind == "directory":
-            with contextlib.suppress(DriverError):  # there already
+            try:
+                await sftp.ask(_LSTAT, path)
+            except NotFoundError:
                 await sftp.ask(_MKDIR, path, struct.pack(">I", 0))
         else:
             append = self._fields["write"] == "append"
@@ -288,7 +290,7 @@ class AgentFiles(FileHelper):
             at = 0
             if append:
                 with contextlib.suppress(NotFoundError):
-                    at = _attributes((await sftp.ask(_LSTAT, path))[1])["size"]
+                    at = _attributes((await sftp.ask(_STAT, path))[1])["size"]
             handle = await sftp.handle(_OPEN, path, struct.pack(">II", flags, 0))
             self._answers.put_nowait({})
             while data := await reader.read(_PART):
@@ -302,7 +304,7 @@ class AgentFiles(FileHelper):
     async def _owned(self, sftp: Sftp, path: bytes) -> None:
         uid, gid, mode = (self._fields.get(name, "") for name in ("uid", "gid", "mode"))
         if uid or gid:
-            now = _attributes((await sftp.ask(_LSTAT, path))[1])
+            now = _attributes((await sftp.ask(_STAT, path))[1])
             owner = struct.pack(">III", 2, int(uid or now["uid"]), int(gid or now["gid"]))
             await sftp.ask(_SETSTAT, path, owner)
         if mode:

@@ -85,6 +85,19 @@ async def said(driver: QemuDriver, spec: InstanceSpec, command: str) -> str:
         await session.close()
 
 
+async def put(driver: QemuDriver, spec: InstanceSpec, path: str, kind: str) -> None:
+    """Make a directory, or append "!" to a file."""
+    helper = await driver.files(spec, "put", [("path", path), ("type", kind), ("write", "append")])
+    try:
+        await helper.ask()
+        if kind == "file":
+            helper.writer.write(b"!")
+            helper.writer.write_eof()
+            await helper.ask()
+    finally:
+        await helper.close()
+
+
 async def test_a_machine_has_what_it_was_given_and_hears_its_power_button(driver, spec, tmp_path):
     # what it doesn't let go of, as while it boots, is ejected: it would fall out later
     (tmp_path / "kept.img").write_bytes(bytes(1 << 20))
@@ -101,6 +114,14 @@ async def test_a_machine_has_what_it_was_given_and_hears_its_power_button(driver
 
     places = "for I in /sys/class/net/eth*; do readlink -f $I/device; done"
     assert "0000:05:00.0" in await said(driver, spec, places)  # enp5s0 of a system with udev
+
+    # what the files API has accepted is there
+    await said(driver, spec, "cd /tmp; echo long >f; ln -s f link")
+    await put(driver, spec, "/tmp/link", "file")
+    assert await said(driver, spec, "cat /tmp/f") == "long\n!"
+    await put(driver, spec, "/tmp", "directory")
+    with pytest.raises(DriverError):
+        await put(driver, spec, "/sys/new", "directory")
 
     # a nic and a disk come while it runs, and the root disk becomes slower
     with (tmp_path / "more.img").open("wb") as file:

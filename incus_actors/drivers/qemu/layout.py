@@ -20,6 +20,7 @@ if TYPE_CHECKING:
     from xml.etree.ElementTree import Element
 
 PORT: Final = "devices/controller[@model='pcie-root-port']"
+_MORE_SCSI: Final = "devices/controller[@model='virtio-scsi'][@index!='0']"  #: one for every seven disks
 _PORTS_MAX: Final = 200
 _MACHINE: Final = re.compile(r"pc-q35-[0-9.]{1,8}")
 _NAME: Final = re.compile(r"[sv]d[a-z]{1,3}")
@@ -37,6 +38,7 @@ class Layout(Struct, frozen=True):
     nics: dict[str, int]
     processors_max: int = 0
     parts: dict[str, str] = field(default_factory=dict)
+    controllers: dict[int, int] = field(default_factory=dict)  #: of SCSI, the ports of all but the first
 
 
 def layout_of(domain: Element) -> Layout:
@@ -53,6 +55,7 @@ def layout_of(domain: Element) -> Layout:
         },
         nics={_attribute(nic, "mac", "address"): _port(nic) for nic in domain.iterfind("devices/interface")},
         parts=_parts(domain),
+        controllers={int(one.get("index", "0")): _port(one) for one in domain.iterfind(_MORE_SCSI)},
     )
 
 
@@ -119,13 +122,16 @@ def settle(domain: Element, layout: Layout) -> None:
     _check_parts(layout.parts, _parts(domain))
     kind, devices = domain.find("os/type"), domain.find("devices")
     fits = _MACHINE.fullmatch(layout.machine) and 0 < layout.ports <= _PORTS_MAX
-    if kind is None or devices is None or not fits:
+    if kind is None or devices is None or not fits or not all(0 < one < layout.ports for one in layout.controllers):
         raise BadRequestError("Its saved state is that of another machine")
     kind.set("machine", layout.machine)
     for controller in domain.findall(PORT):
         devices.remove(controller)
     for index in range(1, layout.ports + 1):
         devices.append(tag("controller", type="pci", index=index, model="pcie-root-port"))
+    for index, port in layout.controllers.items():
+        devices.append(controller := tag("controller", type="scsi", index=index, model="virtio-scsi"))
+        _plug_into(controller, port)
     for disk in devices.iterfind("disk"):
         name, port = layout.disks.get(disk.findtext("serial", ""), ("", 0))
         target = disk.find("target")

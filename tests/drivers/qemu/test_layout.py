@@ -19,6 +19,7 @@ MAC = "10:66:6a:00:00:0{}"
 DESCRIPTION = f"""<domain><memory unit='KiB'>1048576</memory><vcpu placement='static'>1</vcpu>
 <os><type arch='x86_64' machine='pc-q35-7.2'>hvm</type></os><devices>
 {"".join(f"<controller type='pci' index='{port}' model='pcie-root-port'/>" for port in range(1, 16))}
+<controller type='scsi' index='1' model='virtio-scsi'><address type='pci' bus='0x09'/></controller>
 <disk><target dev='sda' bus='scsi'/><serial>incus_root</serial><address type='drive'/></disk>
 <disk><target dev='sdb' bus='scsi'/><serial>incus_agent</serial><address type='drive'/></disk>
 <disk><target dev='vda' bus='virtio'/><serial>incus_b</serial><address type='pci' bus='0x07'/></disk>
@@ -57,6 +58,7 @@ def test_devices_are_where_they_were():
     again = layout_of(found)
     assert (again.machine, again.ports, again.nics) == ("pc-q35-7.2", 15, {MAC.format(0): 6, MAC.format(1): 5})
     assert again.disks == {"incus_root": ("sda", 0), "incus_agent": ("sdb", 0), "incus_b": ("vda", 7)}
+    assert found.find("devices/controller[@type='scsi'][@index='1']/address[@bus='9']") is not None
     words = [one.get("value", "") for one in found.iter("{http://libvirt.org/schemas/domain/qemu/1.0}arg")]
     assert [word for word in words if word.startswith("socket,id=vsock,")]
     assert not [word for word in words if "vhost-user-vsock-pci" in word]  # plugged in when the memory is there
@@ -75,6 +77,7 @@ def test_the_kernels_virtual_socket_is_at_the_last_port_that_there_was():
         ({}, {"limits.cpu": "2"}, "that of a machine with limits.memory=1024MiB and limits.cpu=1$"),
         ({"machine": "pc-q35-7.2,accel=tcg"}, {}, "another machine$"),
         ({"ports": 1 << 40}, {}, "another machine$"),
+        ({"controllers": {1 << 30: 9}}, {}, "another machine$"),
         ({"ports": 0}, {}, "another machine$"),
     ],
 )

@@ -309,7 +309,12 @@ def _at(port: int, function: int | None = None) -> Element:
 def _last_port(spec: InstanceSpec, around: Surroundings) -> int:
     """Return how many ports a machine has."""
     alone = sum(BUSES.get(device.get("io.bus", "")) == "virtio" for device in spec.devices.values())
-    return NIC_PORT + len(around.nics) + alone + SPARE_PORTS
+    return NIC_PORT + len(around.nics) + alone + _more_scsi(spec, around) + SPARE_PORTS
+
+
+def _more_scsi(spec: InstanceSpec, around: Surroundings) -> int:
+    """Return how many SCSI controllers a machine needs besides the first: libvirt puts seven disks at each, and would add emulated ones of LSI."""
+    return (sum(disk.find("target[@bus='virtio']") is None for disk in disks(spec, around.agent_drive)) - 1) // 7
 
 
 def free_port(domain: Element) -> int:
@@ -331,6 +336,9 @@ def _devices(spec: InstanceSpec, around: Surroundings) -> Iterator[Element]:
     else:
         yield tag("controller", type="usb", model="none")
     yield tag("controller", _at(SCSI_PORT), type="scsi", index=0, model="virtio-scsi")
+    if around.layout is None:  # else that has them
+        for index in range(1, _more_scsi(spec, around) + 1):
+            yield tag("controller", _at(last - index), type="scsi", index=index, model="virtio-scsi")
     yield tag("controller", _at(1, 4), type="virtio-serial", index=0)
     yield from disks(spec, around.agent_drive)
     for number, (name, nic) in enumerate(sorted(around.nics.items()), NIC_PORT):

@@ -349,3 +349,9 @@ def test_memory_fits_only_a_machine_of_the_same_parts(spec, firmware, name):
 def test_no_two_disks_have_one_serial_number(names):
     with pytest.raises(BadRequestError, match="knows another disk as"):
         tree(machine(**{name: {"type": "disk", "source": "/srv/x.img"} for name in names}))
+
+
+@pytest.mark.parametrize(("count", "controllers"), [(5, 1), (6, 2), (13, 3)])
+def test_libvirt_need_not_add_a_controller(count, controllers):
+    found = tree(machine(**{f"d{at}": {"type": "disk", "source": "/srv/x.img"} for at in range(count)}))
+    assert len(found.findall("devices/controller[@model='virtio-scsi']")) == controllers

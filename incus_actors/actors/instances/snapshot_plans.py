@@ -20,6 +20,7 @@ from incus_actors.actors.plans.plans import last_portion
 from incus_actors.actors.runtime.ref import AskError
 from incus_actors.actors.runtime.system import ActorSystem
 from incus_actors.actors.storage.attached_snapshots import VOLUMES, AttachedSteps
+from incus_actors.actors.storage.growth import size_in_copies
 from incus_actors.actors.storage.messages import (
     Bring,
     CreateSnapshot,
@@ -282,7 +283,7 @@ def restored_config(record: InstanceRecord, found: InstanceSnapshotRow) -> dict[
 
 async def restored_devices(host: Host, record: InstanceRecord, found: InstanceSnapshotRow) -> Devices:
     """Return the devices of an instance that goes back to a snapshot: those that it had, in the pool where it is now. If that can't make the root disk as small as
-    they say, they say how large it will be: limits of projects count that. Raises DriverError."""
+    they say, or it has copies of a larger one, they say how large it will be: limits of projects count that. Raises DriverError."""
     devices = {name: dict(device) for name, device in found.devices.items()}
     expanded = expand_devices(record.layers, devices)
     name, root = root_disk(expanded)
@@ -291,6 +292,7 @@ async def restored_devices(host: Host, record: InstanceRecord, found: InstanceSn
         root = devices[name] = {**root, "pool": volume.pool.name}
     if size := own_size(volume):
         least = await host.storage[volume.pool.driver].size_min(volume, found.name)
+        least = max(least, await size_in_copies(host, record))
         if size < least:
             devices[name] = {**root, "size": str(least)}
     return devices

@@ -19,6 +19,7 @@ from incus_actors.actors.instances.messages import Update
 from incus_actors.actors.instances.profile_update import ProfileUpdate, check_stopped
 from incus_actors.actors.plans.plans import Plans
 from incus_actors.actors.runtime.system import ActorSystem
+from incus_actors.actors.storage.growth import check_copies_fit
 from incus_actors.actors.storage.messages import ActivateVolume, ResizeVolume
 from incus_actors.actors.storage.open_files import limit_of
 from incus_actors.domain.instance_config import DISK_SIZE, parse_size
@@ -79,6 +80,8 @@ class Updates:
         await check_honoured(self._host, before, after)
         if before.stateful:
             check_state_kept(before.name, before.expanded_devices, devices)
+        if _root_size(before) != _root_size(after):
+            await check_copies_fit(self._host, before, after)
         free = await nics.check_change(self._host, before, after)
         with nics.plugging(self._host, before, self.profiles.wanted(after)):
             await self._apply(before, after, message, change, free)
@@ -214,6 +217,7 @@ class Updates:
         if not self._has_other_size(record) or self._is_leaving(record):
             return ""
         try:
+            await check_copies_fit(self._host, record, record)
             volume = self._host.volume_of(record)
             size = parse_size(volume.config.get("size") or "0")
             await self._system().ref(STORAGE_PATH).ask(ResizeVolume(volume, size), deadline_s=60)

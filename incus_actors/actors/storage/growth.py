@@ -13,13 +13,13 @@ from msgspec.structs import replace
 
 from incus_actors.actors.host import Host
 from incus_actors.actors.storage.open_files import limit_of
-from incus_actors.domain.generations import newest
+from incus_actors.domain.generations import key_of, newest, of
 from incus_actors.domain.instance_config import DISK_SIZE
 from incus_actors.drivers.storage.base import StorageDriver
 from incus_actors.drivers.storage.generations import Generations, Weighs
 from incus_actors.drivers.storage.sizes import full_bytes, own_size, too_much
 from incus_actors.drivers.storage.specs import PoolSpec, VolumeSpec
-from incus_actors.errors import UNREADABLE, ApiError
+from incus_actors.errors import UNREADABLE, ApiError, BadRequestError
 from incus_actors.state.queries import instances as queries
 from incus_actors.state.queries.instances import InstanceRecord
 
@@ -36,6 +36,26 @@ def most_bytes(host: Host, record: InstanceRecord, volume: VolumeSpec) -> int:
         return 0
     sizes = own_size(volume), own_size(as_it_is(host, record, volume))
     return full_bytes(max(sizes)) if all(sizes) else 0
+
+
+async def size_in_copies(host: Host, record: InstanceRecord) -> int:
+    """Return the size that a root disk keeps for as long as it has generations, 0 if it is free: they hold what it had, and its project counts them by
+    its size. Others keep none that its member hasn't. Raises DriverError."""
+    volume = host.volume_of(record)
+    generations = host.generations(volume.pool)
+    if generations is None or limit_of(host, volume) is None:
+        return 0
+    kept = of(key_of(record.id, record.created_at), await generations.there(volume.pool))
+    return max(own_size(volume), own_size(as_it_is(host, record, volume))) if kept else 0
+
+
+async def check_copies_fit(host: Host, before: InstanceRecord, after: InstanceRecord) -> None:
+    """Raise BadRequestError if a root disk would be smaller than that; DriverError."""
+    if 0 < own_size(host.volume_of(after)) < await size_in_copies(host, before):
+        raise BadRequestError(
+            "The root disk can't shrink while it has copies, as the project limits its disks",
+            remedy='set "user.actors.ha=off" first, and wait some seconds',
+        )
 
 
 async def check_fits(driver: StorageDriver, volume: VolumeSpec, snapshot: str) -> None:

@@ -187,7 +187,8 @@ async def test_a_machine_has_what_it_was_given_and_hears_its_power_button(driver
     assert b"rate 8Mbit" in subprocess.check_output(["tc", "qdisc", "show", "dev", host_interface(spec, "eth0")])
 
     # a virtual socket that it gives up at a change of devices comes back
-    await driver._hypervisor.with_domain(spec.disk_name, vsock.unplug)
+    async with driver._require(spec).turn:  # else it may be back before it is seen to be gone
+        await driver._hypervisor.with_domain(spec.disk_name, vsock.unplug)
     await driver.update_devices(spec)
     assert await said(driver, spec, "echo back") == "back\n"
 

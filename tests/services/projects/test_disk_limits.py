@@ -14,6 +14,7 @@ from instance_kit import chunks, ignore, machines, served, until
 from msgspec.structs import replace
 
 from incus_actors.actors.instances.updates import Updates
+from incus_actors.domain.generations import key_of
 from incus_actors.domain.instance_config import DISK_SIZE
 from incus_actors.drivers.storage.specs import Usage
 from incus_actors.errors import BadRequestError, ForbiddenError, MemberError, NotFoundError, OutcomeUnknownError
@@ -377,3 +378,21 @@ async def test_a_disk_follows_its_row_when_nobody_knew_what_became_of_its_change
     with nullcontext() if by_plan and is_saved else pytest.raises(OutcomeUnknownError):
         await change
     await until(lambda: sizes[-1] == (new if is_saved else 10))
+
+
+async def test_a_disk_does_not_shrink_while_generations_hold_what_it_had(machine, monkeypatch):
+    await machine.create("c1", source=NOTHING, devices=root("5MiB"))
+    life, snapshots = machine.instances.life, machine.instances.snapshots
+    await snapshots.create("default", "c1", InstanceSnapshotsPost(name="s"))
+    await life.patch("default", "c1", InstancePatch(devices=root("10MiB")))
+    record = life.record("default", "c1")
+    kept = [f"{key_of(record.id, record.created_at)}@1.1-a"]
+    monkeypatch.setattr(machine.storage.generations, "there", mock.AsyncMock(return_value=kept))
+    with pytest.raises(MemberError, match="can't shrink while it has copies"):
+        await life.patch("default", "c1", InstancePatch(devices=root("5MiB")))
+    with pytest.raises(NotFoundError, match="other/s is not one of c1"):
+        snapshots.check_restore("default", "c1", "other/s")
+    await snapshots.restore("default", "c1", "s")
+    assert life.get("default", "c1").devices == root(str(10 << 20))
+    kept.clear()
+    await life.patch("default", "c1", InstancePatch(devices=root("5MiB")))

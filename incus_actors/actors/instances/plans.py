@@ -17,7 +17,7 @@ from incus_actors.actors.instances.copies import SharedPools
 from incus_actors.actors.instances.messages import Settle
 from incus_actors.actors.instances.moves import MovePlans, leave_behind
 from incus_actors.actors.instances.recovery import Beginnings
-from incus_actors.actors.instances.snapshot_plans import NAME, SnapshotPlans, ask_instance
+from incus_actors.actors.instances.snapshot_plans import NAME, SnapshotPlans, ask_instance, drop_memory
 from incus_actors.actors.plans.kinds import Kind, Step, Work
 from incus_actors.actors.plans.plans import Plans, last_portion
 from incus_actors.actors.runtime.ref import ActorRef
@@ -96,6 +96,7 @@ class InstancePlans:
                 await self._storage.ask(CreateVolume(volume, contents.image, contents.progress), deadline_s=WORK_S)
         elif (rows := await contents(record, volume)) is not None:
             change = await last_portion(self._host, work.plan, rows)
+        await drop_memory(self._host, self._system, record)
         await self._host.driver.prepare(self._host.spec(record))
         work.result = volume
         return change

@@ -13,6 +13,7 @@ from typing import Final
 from msgspec import Struct
 from msgspec.structs import replace
 
+from incus_actors import lazy
 from incus_actors.actors.host import STORAGE_PATH, Host, check_free, check_usable
 from incus_actors.actors.instances.messages import AwaitStop, Resume, Settle, Stop, Update, actor_of
 from incus_actors.actors.plans.kinds import Kind, Step, Work
@@ -22,6 +23,7 @@ from incus_actors.actors.runtime.system import ActorSystem
 from incus_actors.actors.storage.attached_snapshots import VOLUMES, AttachedSteps
 from incus_actors.actors.storage.growth import size_in_copies
 from incus_actors.actors.storage.messages import (
+    ActivateVolume,
     Bring,
     CreateSnapshot,
     DeleteSnapshot,
@@ -33,8 +35,9 @@ from incus_actors.actors.storage.messages import (
 from incus_actors.actors.storage.plans import added
 from incus_actors.domain.instance_config import SAVED
 from incus_actors.domain.instances import expand_config, expand_devices, only_removes, root_disk
-from incus_actors.drivers.base import KeepsMemory, RunStatus
+from incus_actors.drivers.base import DriverError, KeepsMemory, RunStatus
 from incus_actors.drivers.storage.base import MOMENT
+from incus_actors.drivers.storage.pool_threads import on_pool
 from incus_actors.drivers.storage.sizes import own_size
 from incus_actors.drivers.storage.specs import VolumeSpec
 from incus_actors.errors import ApiError, BadRequestError, NotFoundError
@@ -47,6 +50,9 @@ from incus_actors.state.queries.instance_snapshots import InstanceSnapshotRow
 from incus_actors.state.queries.instances import InstanceRecord
 from incus_actors.state.transactions import instance_snapshots as transactions
 from incus_actors.state.transactions import instances as instance_transactions
+
+with lazy.imports():
+    from incus_actors.drivers.qemu import memory
 
 _log = logging.getLogger(__name__)
 
@@ -100,6 +106,19 @@ def check_idle(host: Host, record: InstanceRecord) -> None:
     """Raise BadRequestError likewise, and also while the instance is being made or removed."""
     check_no_plan(host, record.id)
     check_usable(record.phase)
+
+
+async def drop_memory(host: Host, system: ActorSystem, record: InstanceRecord) -> None:
+    """Remove the memory that has come with the volume of a machine which is to begin anew: nothing keeps its "size.state", which is what
+    projects count, from being lowered. Raises ApiError."""
+    if record.type != "virtual-machine":
+        return
+    volume = host.volume_of(record)
+    await system.ref(STORAGE_PATH).ask(ActivateVolume(volume), deadline_s=WORK_S)
+    try:
+        await on_pool(memory.forget, host.volume_path(volume))
+    except OSError as error:
+        raise DriverError(f"Its saved state can't be removed: {error.strerror}") from error
 
 
 class SnapshotPlans:
@@ -234,6 +253,8 @@ class SnapshotPlans:
     async def _restore_rows(self, work: Work) -> Transaction | None:
         await self._attached.restore(work)  # in the final step: once the root has gone back, they must
         record, found = self._wanted(work)
+        if not work.details.get(STATEFUL):
+            await drop_memory(self._host, self._system, record)
         if found is None:
             return None
         devices = await restored_devices(self._host, record, found)
@@ -258,6 +279,7 @@ class SnapshotPlans:
         if self._runs(record):
             raise BadRequestError("Failed getting exclusive access to target instance: Instance is running")
         await self._ask(RefreshVolume(self._host.volume_of(record), added(work), wish.bring))
+        await drop_memory(self._host, self._system, record)
         anew = instance_transactions.set_keys(record.id, record.node_id, {SAVED: None})  # its own memory is gone
         return await last_portion(self._host, work.plan, [*wish.rows(record), anew])
 

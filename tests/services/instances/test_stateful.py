@@ -260,3 +260,21 @@ async def test_its_saved_memory_goes_with_a_refresh(machine, api):
     source = {"type": "copy", "source": "v2", "refresh": True}
     assert (await api("POST", "/1.0/instances", {"name": "v1", "source": source}))[1]["err"] == ""
     assert not (await api("GET", ONE))[1]["stateful"]
+
+
+@pytest.mark.parametrize("way", ["copy", "import", "refresh", "restore"])
+async def test_no_memory_is_left_with_one_that_begins_anew(machine, api, way):
+    """Its "size.state" can be lowered, and then no project would count the file."""
+    volume = machine.host.spec(machine.host.record(1)).volume_dir
+    os.truncate(volume / "root.img", 1 << 20)
+    await api("POST", f"{ONE}/snapshots", {"name": "s1", "stateful": True})
+    await change(api, **STOP)
+    if way == "restore":
+        assert (await api("PUT", ONE, {"restore": "s1"}))[1]["err"] == ""
+    elif way == "import":
+        await take_in(machine, await export(machine, "v1", compression_algorithm="none"), "v2")
+    else:
+        for refresh in sorted({False, way == "refresh"}):
+            source = {"type": "copy", "source": "v1", "refresh": refresh}
+            assert (await api("POST", "/1.0/instances", {"name": "v2", "source": source}))[1]["err"] == ""
+    assert list(volume.parent.glob(f"*/{FILE}")) == ([] if way == "restore" else [volume / FILE])

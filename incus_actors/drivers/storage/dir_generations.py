@@ -213,10 +213,11 @@ class DirGenerations:
                 async for _, data in pieces:
                     gone, files = await dir_stream.split(dir_stream.until_end(data, pieces))
                     first = await anext(files, None)
+                    attributes = is_new  # the piece before may have brought some
                     if before is not None and not is_new and (gone or first is not None):
-                        await self._link(pool, before / TREE, coming / TREE)
+                        attributes = await self._link(pool, before / TREE, coming / TREE)
                     is_new = is_new or bool(gone) or first is not None
-                    await _apply(coming / TREE, gone, first, files)
+                    await _apply(coming / TREE, gone, first, files, attributes=attributes)
             if before is not None and not is_new:
                 await on_pool(before.rename, place / name)
                 await on_pool((place / name / MADE).touch)
@@ -237,12 +238,11 @@ class DirGenerations:
                     await trees.remove_tree(entry)
             await on_pool(link.unlink)
 
-    async def _link(self, pool: PoolSpec, source: Path, target: Path) -> None:
-        """Give an empty directory the files of one that nobody writes to."""
+    async def _link(self, pool: PoolSpec, source: Path, target: Path) -> bool:
+        """Give an empty directory the files of one that nobody writes to; return whether directories have extended attributes there."""
         within = (self._storage.pool_path(pool),)  # one mount: there are no links between two
-        await commands.run(
-            *commands.confined_helper("storage/links_helper", str(source), str(target), writes=within), timeout_s=3600
-        )
+        helper = commands.confined_helper("storage/links_helper", str(source), str(target), writes=within)
+        return bool(await commands.run(*helper, timeout_s=3600))
 
     async def drop(self, pool: PoolSpec, names: Collection[str]) -> Collection[str]:
         """See Generations."""
@@ -382,13 +382,21 @@ def _reason(error: Exception) -> str:
     return said[0] if said else str(error)
 
 
-async def _apply(tree: Path, gone: bytes, first: bytes | None, files: AsyncIterator[bytes]) -> None:
-    """Remove what is gone, then unpack what has changed."""
+async def _apply(
+    tree: Path, gone: bytes, first: bytes | None, files: AsyncIterator[bytes], *, attributes: bool
+) -> None:
+    """Remove what is gone, then unpack what has changed. `attributes`: its directories may have extended ones."""
     if gone:
         # Names as they came: there may be millions, and others wait for this thread
         remove = ("env", f"--chdir={tree}", "xargs", "-0", "rm", "-rf", "--")
         await commands.feed(dir_stream.joined(gone), *remove, within=commands.Within(writes=(tree,)))
-    if first is not None:
-        await untar(dir_stream.joined(first, files), tree)
-        async for _ in files:
+    if first is None:
+        return
+    archive = dir_stream.joined(first, files)
+    if attributes:  # they would keep those that they have lost
+        strip = commands.confined_helper("storage/attributes_helper", "named", str(tree), writes=(tree,), patient=False)
+        archive = commands.through(archive, *strip)
+    async with contextlib.aclosing(archive):
+        await untar(archive, tree)
+        async for _ in archive:
             pass  # tar ends before its archive does

@@ -11,6 +11,7 @@ from typing import TYPE_CHECKING
 
 from msgspec.structs import replace
 
+from incus_actors.drivers import commands
 from incus_actors.drivers.base import DriverError
 from incus_actors.drivers.storage import trees
 from incus_actors.drivers.storage.backup_trees import check_tree
@@ -45,6 +46,11 @@ class PathReceiver:
         """Take one snapshot, or ("") the volume itself. Raises DriverError."""
         await self._receive(snapshot, chunks)
         if self._last is not None and self._is_pass(snapshot):
+            if self._form == TAR:  # the next one brings every directory, with the attributes that it still has
+                strip = commands.confined_helper(
+                    "storage/attributes_helper", "all", str(self._last), writes=(self._last,), patient=False
+                )
+                await commands.run(*strip, timeout_s=trees.SYNC_S)
             await self._storage.persist(self._last)  # now, while the instance runs
 
     async def _receive(self, snapshot: str, chunks: AsyncIterator[bytes]) -> None:

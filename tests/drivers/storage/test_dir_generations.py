@@ -13,7 +13,8 @@ from pathlib import Path
 import pytest
 
 from incus_actors.drivers.base import DriverError
-from incus_actors.drivers.storage import dir_generations, mounts
+from incus_actors.drivers.storage import dir_generations, mounts, tar_changes
+from incus_actors.drivers.storage.base import ROUND, TAR
 from incus_actors.drivers.storage.dir import DirStorage
 from incus_actors.drivers.storage.dir_generations import DirGenerations
 from incus_actors.drivers.storage.generations import Subject, Work
@@ -268,3 +269,36 @@ async def test_what_a_volume_writes_is_in_no_older_copy(sides: tuple[Side, Side]
     await other.capture("1-a@1.1-x")
     left = {path.name for path in (other.storage.pool_path(POOL) / "replicas").iterdir()}
     assert left == {"1-a.volume", "1-a@1.1-x"}
+
+
+@pytest.mark.parametrize("moves", [False, True])
+async def test_an_attribute_that_a_directory_has_lost_does_not_come_back(sides, tmp_path, monkeypatch, moves) -> None:
+    monkeypatch.setattr(tar_changes.time, "time", lambda now=tar_changes.time.time: now() + 2)  # all below is old
+    one, other = sides
+    losers = [one.root / "d", one.root / ("long\n" * 30)]
+    for directory in (*losers, one.root / "same", one.root / "same/deep"):
+        directory.mkdir(parents=True)
+        for name in ("user.lost", "user.kept"):
+            os.setxattr(directory, name, b"1")
+
+    def lose() -> None:
+        for directory in losers:
+            os.removexattr(directory, "user.lost")
+
+    if moves:
+        async with other.storage.receiver(C1, TAR, moves=True) as receiver:
+            await receiver.receive(f"{ROUND}1", tar_changes.changes_of(one.root.parent, tmp_path, still=False))
+            lose()
+            await receiver.receive("", tar_changes.changes_of(one.root.parent, tmp_path, still=True))
+            await receiver.keep()
+    else:
+        await one.capture("1-a@0.1-x")
+        await send(one, other, ("1-a@0.1-x", ""))
+        lose()
+        with (one.root / "d/sparse").open("wb") as file:
+            file.write(b"x")
+            file.truncate(1 << 20)
+        await one.capture("1-a@0.2-x", "1-a@0.1-x")
+        assert await send(one, other, ("1-a@0.2-x", "1-a@0.1-x")) == {"1-a@0.2-x": ""}
+        assert "user.lost" in os.listxattr(other.tree("1-a@0.1-x") / "d")
+    assert facts(other.root if moves else other.tree("1-a@0.2-x")) == facts(one.root)

@@ -29,14 +29,16 @@ def be_like(directory: int, other: int) -> None:
     os.utime(directory, ns=(known.st_atime_ns, known.st_mtime_ns))
 
 
-def link(source: str, target: str) -> None:
-    """Fill an empty directory. Raises OSError."""
+def link(source: str, target: str) -> bool:
+    """Fill an empty directory; return whether any directory has extended attributes besides ACLs. Raises OSError."""
+    found = False
     one, other = os.open(source, _OPEN), os.open(target, _OPEN)
     way = [(one, other, names_in(one))]
     while way:
         one, other, left = way[-1]
         if not left:
             be_like(other, one)
+            found = found or any(not name.startswith("system.") for name in os.listxattr(one))
             os.close(one)
             os.close(other)
             way.pop()
@@ -48,6 +50,7 @@ def link(source: str, target: str) -> None:
             way.append((below, os.open(name, _OPEN, dir_fd=other), names_in(below)))
         else:
             os.link(name, name, src_dir_fd=one, dst_dir_fd=other, follow_symlinks=False)
+    return found
 
 
 def main() -> int:
@@ -55,7 +58,7 @@ def main() -> int:
     most = resource.getrlimit(resource.RLIMIT_NOFILE)[1]
     resource.setrlimit(resource.RLIMIT_NOFILE, (most, most))  # two for each level
     try:
-        link(sys.argv[1], sys.argv[2])
+        sys.stdout.write("attributes" if link(sys.argv[1], sys.argv[2]) else "")
     except OSError as error:
         sys.stderr.write(f"{error.strerror}: {error.filename!r}\n")
         return 1

@@ -14,7 +14,7 @@ from typing import Any
 from msgspec.structs import replace
 
 from incus_actors.actors.host import STORAGE_PATH, Host, check_free, check_usable, source_of
-from incus_actors.actors.instances import disks, idmaps, nics
+from incus_actors.actors.instances import disks, idmaps, nics, stateful
 from incus_actors.actors.instances.allowed import Autorestarts, check_allowed, held_keys, waits_for_its_member
 from incus_actors.actors.instances.clean_stop import CleanStop
 from incus_actors.actors.instances.host_stop import was_asked
@@ -38,7 +38,6 @@ from incus_actors.actors.instances.messages import (
 )
 from incus_actors.actors.instances.plans import check_pool, rename
 from incus_actors.actors.instances.snapshot_plans import check_no_plan
-from incus_actors.actors.instances.stateful import check_freeze, check_stateful, has_memory
 from incus_actors.actors.instances.updates import Updates
 from incus_actors.actors.plans.plans import Plans
 from incus_actors.actors.runtime.actor import Actor, Later
@@ -123,10 +122,8 @@ class InstanceActor(Actor):
                 pass  # this mailbox is in order: whoever came before has been served
             case Resume():
                 await self._resume()
-            case Start(caller, stateful):
-                if stateful is not None and has_memory(self._host, self._ready(), stateful) and not stateful:
-                    await self._set_keys({SAVED: None})
-                await self._start(self._ready(), caller)
+            case Start(caller, goes_on):
+                await self._start(stateful.to_start(self._host, self._ready(), goes_on), caller)
             case Restart():
                 return self._receive_restart(message)
             case Freeze():
@@ -180,7 +177,7 @@ class InstanceActor(Actor):
         try:
             record = self._host.record(self._id)
             power = "STOPPED" if self._host.status(record) is RunStatus.STOPPED else "RUNNING"
-            if power == "RUNNING" and self._clean_stop is None and has_memory(self._host, record, stateful=False):
+            if power == "RUNNING" and self._clean_stop is None and stateful.has_memory(self._host, record, False):
                 self._unrecorded[SAVED] = None
             if self._unrecorded and (self._clean_stop is not None or not self._host.consensus().status().leader):
                 self._record_later({})  # nobody is to wait behind an attempt that can't succeed
@@ -224,7 +221,7 @@ class InstanceActor(Actor):
         await nics.check_start(self._host, record)
         if record.last_used_at is None:  # later its address is kept for it
             await nics.check_leased(self._host, None, record)
-        record = await nics.with_volatile(self._host, self.context.system, record)
+        record = replace(await nics.with_volatile(self._host, self.context.system, record), stateful=record.stateful)
         record = await self._with_ids(record)
         await nics.networks_ready(self._host, self.context.system, record)
         await self._updates.before_start(record)
@@ -238,6 +235,8 @@ class InstanceActor(Actor):
         except Exception:
             await self._host.guests.closed(self._id)
             await self._host.leases.ended(self._id)
+            if await stateful.has_lost_memory(self._host, self._id, spec):
+                await self._set_keys({SAVED: None})
             raise
         self._updates.profiles.started(record)
         self._watch(spec)
@@ -246,7 +245,7 @@ class InstanceActor(Actor):
             "volatile.last_state.ready": "false" if record.config.get("volatile.last_state.ready") else None,
             "volatile.apply_template": None,
             "volatile.apply_nvram": None,
-            **({SAVED: None} if record.stateful else {}),
+            **({SAVED: None} if record.type == "virtual-machine" else {}),
             "volatile.idmap.current": record.config.get("volatile.idmap.next"),
             **nics.running_keys(self._host, record, state.network),
             **held_keys(self._host, record, starting=True),
@@ -285,7 +284,7 @@ class InstanceActor(Actor):
         self._check_running(record)
         self._for_host = message.keep_power and not message.by_plan
         if message.stateful:
-            check_stateful(self._host, record, "stop")
+            stateful.check_stateful(self._host, record, "stop")
         elif message.force:
             spec = self._host.status_spec(record)
             self._host.driver.unwatch(spec)
@@ -375,7 +374,7 @@ class InstanceActor(Actor):
 
     async def _freeze(self, message: Freeze) -> None:
         record = self._ready()
-        check_freeze(self._host, record, frozen=message.frozen)
+        stateful.check_freeze(self._host, record, frozen=message.frozen)
         change = self._host.driver.freeze if message.frozen else self._host.driver.unfreeze
         await change(self._host.spec_or_less(record))
         self._tell_all("instance-paused" if message.frozen else "instance-resumed", record, message.caller)

@@ -5,15 +5,22 @@ Owns the rules, for whatever door a request comes through; used by InstanceActor
 
 from __future__ import annotations
 
+from msgspec.structs import replace
+
+from incus_actors import lazy
 from incus_actors.actors.host import Host
 from incus_actors.domain.disk_devices import state_bytes
 from incus_actors.domain.instance_config import is_true
 from incus_actors.domain.instances import root_disk
 from incus_actors.drivers import processes
-from incus_actors.drivers.base import KeepsMemory, RunStatus
+from incus_actors.drivers.base import InstanceSpec, KeepsMemory, RunStatus
 from incus_actors.drivers.qemu.domain import memory_mib
+from incus_actors.drivers.storage.pool_threads import on_pool
 from incus_actors.errors import BadRequestError
 from incus_actors.state.queries.instances import InstanceRecord
+
+with lazy.imports():
+    from incus_actors.drivers.qemu import memory
 
 
 def check_stateful(host: Host, record: InstanceRecord, action: str) -> None:
@@ -39,6 +46,19 @@ def has_memory(host: Host, record: InstanceRecord, stateful: bool) -> bool:
         if not record.stateful:
             raise BadRequestError("Instance has no existing state to restore")
     return record.stateful and record.type == "virtual-machine"
+
+
+def to_start(host: Host, record: InstanceRecord, stateful: bool | None) -> InstanceRecord:
+    """Return an instance as it is to be started; its rows keep its memory, as that may be refused. Raises as `has_memory`."""
+    anew = stateful is not None and has_memory(host, record, stateful) and not stateful
+    return replace(record, stateful=False) if anew else record
+
+
+async def has_lost_memory(host: Host, instance_id: int, spec: InstanceSpec) -> bool:
+    """Return whether a start that has failed got as far as to remove the memory which the rows still tell of."""
+    if spec.type != "virtual-machine" or not host.record(instance_id).stateful:
+        return False
+    return not await on_pool((spec.volume_dir / memory.FILE).exists)
 
 
 def check_freeze(host: Host, record: InstanceRecord, *, frozen: bool) -> None:

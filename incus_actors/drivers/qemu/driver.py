@@ -55,7 +55,7 @@ with lazy.imports():
     from incus_actors.drivers import templates
     from incus_actors.drivers.lxc import nics
     from incus_actors.drivers.measured import Measured
-    from incus_actors.drivers.qemu import companions, disks, drive, hotplug, variables
+    from incus_actors.drivers.qemu import companions, disks, drive, hotplug, memory, variables
     from incus_actors.drivers.qemu.agent import Agent
     from incus_actors.drivers.qemu.agent_exec import AgentExecSession
     from incus_actors.drivers.qemu.domain import Surroundings, definition, validate
@@ -144,6 +144,7 @@ class QemuDriver(Migrating, ExitWatches[RunningMachine]):
         xml = definition(spec, around)
         await on_pool(disks.check_plain, spec)
         if around.layout is None:
+            await on_pool(memory.forget, spec.volume_dir)  # after all refusals, before anything is written
             await on_pool(variables.renew, spec, around.firmware)
         _, skipped = await drive.build(spec)
         for line in skipped:

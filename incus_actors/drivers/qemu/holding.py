@@ -204,14 +204,12 @@ class SavedMemory(Struct, frozen=True):
 
 @contextlib.asynccontextmanager
 async def saved_memory(spec: InstanceSpec) -> AsyncIterator[SavedMemory | None]:
-    """Open what a machine is to go on with, None if it begins anew: what its volume has is removed then. Raises DriverError."""
+    """Open what a machine is to go on with, None if it begins anew. Raises DriverError."""
     found = None
     if spec.stateful:
         found = await open_on_pool(
             lambda: memory.open_saved(spec.volume_dir), lambda it: os.close(it[1]) if it else None
         )
-    else:
-        await on_pool(memory.forget, spec.volume_dir)  # gigabytes, and a sync
     if found is None:
         yield None
         return

@@ -278,3 +278,13 @@ async def test_no_memory_is_left_with_one_that_begins_anew(machine, api, way):
             source = {"type": "copy", "source": "v1", "refresh": refresh}
             assert (await api("POST", "/1.0/instances", {"name": "v2", "source": source}))[1]["err"] == ""
     assert list(volume.parent.glob(f"*/{FILE}")) == ([] if way == "restore" else [volume / FILE])
+
+
+@pytest.mark.parametrize("removed", [False, True])
+async def test_a_start_anew_that_is_refused_keeps_its_memory(machine, api, removed):
+    await change(api, **STOP)
+    machine.qemu.fail["start"] = DriverError("not now")
+    if removed:  # as by a driver that got further
+        (machine.host.spec(machine.host.record(1)).volume_dir / FILE).unlink()
+    assert "not now" in await change(api, action="start")
+    assert (await api("GET", ONE))[1]["stateful"] is not removed

@@ -434,3 +434,13 @@ def _note_given(host: Host, record: InstanceRecord, volumes: frozenset[int]) -> 
 def volumes_of(host: Host, project: str, devices: Devices) -> list[VolumeSpec]:
     """Return the custom volumes that an instance needs, to be made usable before it starts. Raises BadRequestError."""
     return [spec_of(host, _row(host, project, device)) for _, device in sorted(devices.items()) if is_volume(device)]
+
+
+def identity(host: Host, project: str, device: Mapping[str, str]) -> str:
+    """Return the source of a disk in words that stay when its volume gets another name; "" for a volume that is not there."""
+    if not is_volume(device):
+        return device.get("source", "")
+    try:
+        return _row(host, project, device).identity + device["source"].partition("/")[2]
+    except BadRequestError:
+        return ""

@@ -218,6 +218,7 @@ class InstanceActor(Actor):
             await self._start_now(record, caller, action)
 
     async def _start_now(self, record: InstanceRecord, caller: Caller | None, action: str) -> None:
+        stateful.check_sources(self._host, record)
         await nics.check_start(self._host, record)
         if record.last_used_at is None:  # later its address is kept for it
             await nics.check_leased(self._host, None, record)
@@ -301,7 +302,7 @@ class InstanceActor(Actor):
     async def _stop_cleanly(self, record: InstanceRecord, message: Stop, clean: CleanStop) -> None:
         try:
             if message.stateful:  # first: afterwards this daemon may be dead or alone, and a start would begin anew
-                await self._set_keys({SAVED: "true"})
+                await self._set_keys({SAVED: stateful.noted_sources(self._host, record)})
             await self._clean_or_killed(
                 record, message.timeout_s, clean, hurry=message.by_plan, stateful=message.stateful
             )

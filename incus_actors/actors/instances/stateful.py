@@ -5,19 +5,22 @@ Owns the rules, for whatever door a request comes through; used by InstanceActor
 
 from __future__ import annotations
 
+import json
+
 from msgspec.structs import replace
 
 from incus_actors import lazy
 from incus_actors.actors.host import Host
+from incus_actors.actors.instances import disks
 from incus_actors.domain.disk_devices import state_bytes
-from incus_actors.domain.instance_config import is_true
+from incus_actors.domain.instance_config import SAVED, is_true
 from incus_actors.domain.instances import root_disk
 from incus_actors.drivers import processes
 from incus_actors.drivers.base import InstanceSpec, KeepsMemory, RunStatus
 from incus_actors.drivers.qemu.domain import memory_mib
 from incus_actors.drivers.storage.pool_threads import on_pool
 from incus_actors.errors import BadRequestError
-from incus_actors.state.queries.instances import InstanceRecord
+from incus_actors.state.queries.instances import InstanceRecord, volatile
 
 with lazy.imports():
     from incus_actors.drivers.qemu import memory
@@ -46,6 +49,33 @@ def has_memory(host: Host, record: InstanceRecord, stateful: bool) -> bool:
         if not record.stateful:
             raise BadRequestError("Instance has no existing state to restore")
     return record.stateful and record.type == "virtual-machine"
+
+
+def _sources(host: Host, record: InstanceRecord) -> dict[str, str]:
+    devices = record.expanded_devices.items()
+    return {name: disks.identity(host, record.project, one) for name, one in devices if one.get("type") == "disk"}
+
+
+def noted_sources(host: Host, record: InstanceRecord) -> str:
+    """Return the value of SAVED for a machine that is stopped with its memory now: what its disks are."""
+    return json.dumps(_sources(host, record))
+
+
+def check_sources(host: Host, record: InstanceRecord) -> None:
+    """Raise BadRequestError if a machine would go on with another disk in the place of one: it would write there what it remembers of the old
+    one. Disks that have come or gone its driver notices."""
+    if not has_memory(host, record, stateful=False):
+        return
+    try:
+        had = dict(json.loads(volatile(host.database(), record.id).get(SAVED, "")))
+    except (ValueError, TypeError):
+        return  # "true": of a snapshot, or an older release
+    for name, source in sorted(_sources(host, record).items()):
+        if had.get(name, source) != source:
+            raise BadRequestError(
+                f'It can\'t go on with its memory after the change of the source of device "{name}"',
+                remedy="take that back, or start it anew without its memory",
+            )
 
 
 def to_start(host: Host, record: InstanceRecord, stateful: bool | None) -> InstanceRecord:

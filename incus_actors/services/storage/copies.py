@@ -242,7 +242,8 @@ class VolumeCopyService:
                 step, stays = renaming(tools.host, row, post.name), new.project_id == row.project_id
                 disks = transactions.repoint(step, pool, same_project=stays)
                 here = transactions.still_here(row.id, tools.host.member_id())
-                return removal.in_(joined(here, disks, transactions.pass_backups(row.id, new.id)))
+                saved = transactions.pass_identity(row.identity, new.identity)
+                return removal.in_(joined(here, disks, saved, transactions.pass_backups(row.id, new.id)))
 
             await self.copy(pool, project, target, report, caller, instead_of=row.id, switch=switch)
             await tools.run(removal)

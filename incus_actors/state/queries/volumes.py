@@ -54,6 +54,11 @@ class VolumeRow(Struct, frozen=True):
         """Return whether it has the project, the name and the member that an older row of it tells."""
         return (self.project_id, self.name, self.node_id) == (before.project_id, before.name, before.node_id)
 
+    @property
+    def identity(self) -> str:
+        """What tells it from all others, whatever its name is."""
+        return f"<{self.id} {self.created_at}>"
+
 
 class SnapshotRow(Struct, frozen=True):
     """One snapshot of a volume; `expires_at` "" for never."""

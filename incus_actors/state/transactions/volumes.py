@@ -10,7 +10,7 @@ from collections.abc import Mapping, Sequence
 
 from msgspec import Struct
 
-from incus_actors.domain.instance_config import HIDDEN_PREFIX
+from incus_actors.domain.instance_config import HIDDEN_PREFIX, SAVED
 from incus_actors.model.transaction import Guard, Statement, Transaction, Value
 from incus_actors.state.transactions.projects import snapshots_allowed
 from incus_actors.state.transactions.rows import inserts, new_id
@@ -163,6 +163,12 @@ def rename(step: Renaming) -> Transaction:
             for owner_id in ids
         ]
     return Transaction(tuple(statements), (_here(step.volume_id, step.node_id),), (*TOPICS, "instances", "profiles"))
+
+
+def pass_identity(old: str, new: str) -> Transaction:
+    """Let machines that were stopped with their memory take the copy of a volume that moves for the disk which they had."""
+    sql = "UPDATE instances_config SET value = replace(value, ?, ?) WHERE key = ? AND instr(value, ?)"
+    return Transaction((Statement(sql, (old, new, SAVED, old)),))
 
 
 def repoint(step: Renaming, pool: str, *, same_project: bool = True) -> Transaction:

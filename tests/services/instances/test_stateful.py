@@ -8,7 +8,7 @@ from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
 
 import pytest
-from instance_kit import machines, served, until
+from instance_kit import ignore, machines, served, until
 from memory_kit import MemoryDriver
 from msgspec.structs import replace
 
@@ -19,7 +19,9 @@ from incus_actors.drivers.instances import InstanceDrivers
 from incus_actors.drivers.qemu.memory import FILE, KNOWN
 from incus_actors.errors import BadRequestError
 from incus_actors.model.instances import InstanceSource
+from incus_actors.model.volumes import VolumePost, VolumesPost
 from incus_actors.services.projects.guard import check_profile
+from incus_actors.services.storage.volume_tools import VolumeAddress
 from incus_actors.tasks import spawn
 
 from .backups_kit import export, take_in
@@ -288,3 +290,27 @@ async def test_a_start_anew_that_is_refused_keeps_its_memory(machine, api, remov
         (machine.host.spec(machine.host.record(1)).volume_dir / FILE).unlink()
     assert "not now" in await change(api, action="start")
     assert (await api("GET", ONE))[1]["stateful"] is not removed
+
+
+async def test_it_goes_on_only_with_the_volumes_that_it_had_whatever_their_names(machine, api):
+    pool = (await api("GET", ONE))[1]["expanded_devices"]["root"]["pool"]
+    volumes = machine.volumes
+
+    async def attach(name):
+        assert (await api("PATCH", ONE, {"devices": {"d": {"type": "disk", "pool": pool, "source": name}}}))[0] == 200
+
+    for name in "ab":
+        await volumes.life.create(
+            pool, "default", VolumesPost(name=name, type="custom", content_type="block", config={"size": "1MiB"})
+        )
+    await attach("a")
+    await change(api, **STOP)
+    await attach("b")
+    assert 'the source of device "d"' in await change(api, action="start", stateful=True)
+    await attach("a")
+    await machine.add_pool("other")
+    await volumes.life.rename(VolumeAddress(pool, "default", "custom", "a"), VolumePost(name="c"))
+    await volumes.copies.move(VolumeAddress(pool, "default", "custom", "c"), VolumePost(name="e", pool="other"), ignore)
+    assert (await api("GET", ONE))[1]["devices"]["d"]["source"] == "e"
+    assert await change(api, action="start", stateful=True) == ""
+    assert machine.qemu.calls[-1] == "goes on"

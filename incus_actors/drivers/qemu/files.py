@@ -292,6 +292,7 @@ class AgentFiles(FileHelper):
                 with contextlib.suppress(NotFoundError):
                     at = _attributes((await sftp.ask(_STAT, path))[1])["size"]
             handle = await sftp.handle(_OPEN, path, struct.pack(">II", flags, 0))
+            await self._owned(sftp, path, without=stat.S_ISUID | stat.S_ISGID)  # those only for the whole file
             self._answers.put_nowait({})
             while data := await reader.read(_PART):
                 await sftp.ask(_PUT, handle, struct.pack(">Q", at), _text(data))
@@ -301,14 +302,14 @@ class AgentFiles(FileHelper):
             await self._owned(sftp, path)
         self._answers.put_nowait({})
 
-    async def _owned(self, sftp: Sftp, path: bytes) -> None:
+    async def _owned(self, sftp: Sftp, path: bytes, *, without: int = 0) -> None:
         uid, gid, mode = (self._fields.get(name, "") for name in ("uid", "gid", "mode"))
         if uid or gid:
             now = _attributes((await sftp.ask(_STAT, path))[1])
             owner = struct.pack(">III", 2, int(uid or now["uid"]), int(gid or now["gid"]))
             await sftp.ask(_SETSTAT, path, owner)
         if mode:
-            await sftp.ask(_SETSTAT, path, struct.pack(">II", 4, int(mode, 8)))
+            await sftp.ask(_SETSTAT, path, struct.pack(">II", 4, int(mode, 8) & ~without))
 
     async def _delete(self, sftp: Sftp, path: bytes) -> None:
         found = _attributes((await sftp.ask(_LSTAT, path))[1])

@@ -70,22 +70,25 @@ def enlarge(volume: VolumeSpec, disk: Path, size: int) -> None:
 
 async def check_beside(tree: Path, config: Mapping[str, str]) -> None:
     """Raise MemberError if more has come beside a disk than `size.state` of its volume's `config` leaves room for: no quota counts that."""
-    await on_pool(_check_beside, tree, state_bytes(config) + BESIDE_BYTES_MAX)
+    await on_pool(
+        _check_beside, tree, state_bytes(config) + BESIDE_BYTES_MAX, (DISK_FILE,), 'give it a larger "size.state"'
+    )
+    # That room is for memory alone: while there is none it can be lowered
+    await on_pool(_check_beside, tree, BESIDE_BYTES_MAX, (DISK_FILE, "qemu.state"), "make its templates smaller")
 
 
-def _check_beside(tree: Path, most: int) -> None:
+def _check_beside(tree: Path, most: int, without: tuple[str, ...], remedy: str) -> None:
     left, directories = most, [str(tree)]
+    uncounted = {str(tree / name) for name in without}
     while directories:
         with os.scandir(directories.pop()) as entries:
             for entry in entries:
                 if entry.is_dir(follow_symlinks=False):
                     directories.append(entry.path)
-                if entry.path != str(tree / DISK_FILE):
+                if entry.path not in uncounted:
                     left -= entry.stat(follow_symlinks=False).st_size + _ENTRY_BYTES
                 if left < 0:
-                    raise MemberError(
-                        f"More than {most >> 20} MiB have come beside the disk", remedy='give it a larger "size.state"'
-                    )
+                    raise MemberError(f"More than {most >> 20} MiB have come beside the disk", remedy=remedy)
 
 
 async def disk_usage(disk: Path) -> Usage | None:

@@ -267,7 +267,8 @@ async def test_what_comes_beside_the_disk_of_a_machine_has_an_end(storage: DirSt
     with pytest.raises(MemberError, match="More than 65 MiB have come beside the disk"):
         await refresh(storage, RefreshVolume(machine, (), bring))
     await bring("", source)
-    async with storage.receiver(replace(machine, name="copy"), "tar") as receiver:
+    roomy = {"size": "8MiB", "size.state": "1GiB"}  # which could be lowered afterwards
+    async with storage.receiver(replace(machine, name="copy", config=roomy), "tar") as receiver:
         await receiver.receive("", storage.send(machine, "", "tar"))
         with pytest.raises(MemberError, match="beside the disk"):
             await receiver.keep()

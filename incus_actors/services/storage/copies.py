@@ -7,6 +7,7 @@ snapshots; the mark goes. Called by requests.py. In a move the commit that ends 
 from __future__ import annotations
 
 import asyncio
+import logging
 from collections.abc import AsyncIterator, Awaitable, Callable, Sequence
 
 from msgspec import Struct
@@ -32,6 +33,8 @@ from incus_actors.state.queries import volumes as queries
 from incus_actors.state.queries.volumes import SnapshotRow, VolumeRow
 from incus_actors.state.transactions import volumes as transactions
 from incus_actors.state.transactions.volumes import NewSnapshot
+
+_log = logging.getLogger(__name__)
 
 COPY_CONFIG = "Failed generating volume copy config: "
 
@@ -246,7 +249,10 @@ class VolumeCopyService:
                 return removal.in_(joined(here, disks, saved, transactions.pass_backups(row.id, new.id)))
 
             await self.copy(pool, project, target, report, caller, instead_of=row.id, switch=switch)
-            await tools.run(removal)
+            try:
+                await tools.run(removal)
+            except MemberError as error:  # it has moved, and this plan goes on by itself
+                _log.warning('what volume "%s" has left in pool "%s" is still there: %s', row.name, row.pool, error)
         tools.lifecycle("storage-volume-deleted", row, caller)
 
     async def _share_backups(self, row: VolumeRow, new_id: int) -> str:

@@ -391,3 +391,13 @@ async def test_a_copy_fails_if_a_snapshot_comes_or_goes_just_as_it_begins(machin
     monkeypatch.setattr(type(machine.host), "check_new", staticmethod(meanwhile))
     with pytest.raises(MemberError, match="Snapshots have come or gone"):
         await copy(machine)
+
+
+async def test_a_volume_has_moved_though_its_old_space_is_still_taken(machine, monkeypatch):
+    async def taken(_volume):
+        raise MemberError("its space is still taken", status=409)
+
+    monkeypatch.setattr(machine.storage, "delete_volume", taken)
+    await machine.volumes.copies.move(at("v1"), VolumePost(name="v9", pool="other"), ignore)
+    assert files(machine, "other/custom") == ["default_v9"]
+    assert machine.database.scalar("SELECT kind FROM plans") == "volume.delete"

@@ -14,7 +14,7 @@ from typing import Final
 from msgspec import Struct
 
 from incus_actors import lazy
-from incus_actors.domain.disk_devices import check_disk, effective, state_bytes
+from incus_actors.domain.disk_devices import check_disk, effective, inside_path, state_bytes
 from incus_actors.domain.unix_devices import CHOSEN, check_chosen, check_unix_device
 from incus_actors.errors import BadRequestError, MemberError
 
@@ -200,7 +200,7 @@ def _check_options(device: Mapping[str, str]) -> None:
 
 def _check_disk(device: Mapping[str, str], paths: set[str], instance_type: str) -> None:
     check_disk(device, container=instance_type == "container", machine=instance_type == "virtual-machine")
-    path = device.get("path", "")
+    path = inside_path(device["path"]) if device.get("path") else ""
     if path in paths:
         raise BadRequestError(f'More than one disk device uses the same path "{path}"')
     if path:

@@ -78,6 +78,10 @@ def test_devices_of_one_type_only(device, container, machine):
             {"d": {"type": "disk", "source": "/a", "path": "/b", "propagation": "foo"}},
             '"d": Invalid propagation mode "foo"',
         ),
+        (
+            {name: {"type": "disk", "source": "/a", "path": name} for name in ("a", "a/")},
+            '"a/": More than one disk device uses the same path "/a"',
+        ),
         ({"a": ROOT, "b": ROOT}, '"b": More than one disk device uses the same path "/"'),
         ({"d": {"type": "foo"}}, '"d": Failed loading device "d": Unsupported device type'),
         ({"d": {}}, '"d": Failed loading device "d": Missing device type in config'),

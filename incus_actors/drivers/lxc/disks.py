@@ -70,15 +70,23 @@ async def plug(spec: InstanceSpec, pid: int) -> None:
     """
     wanted, there = disks_of(spec), noted(spec)
     gone = [name for name, disk in there.items() if name not in wanted or _compared(wanted[name]) != _compared(disk)]
-    for name in sorted(gone, key=lambda name: there[name]["path"], reverse=True):  # what is on top goes first
+    coming = [disk for name, disk in wanted.items() if name in gone or name not in there]
+    covers = tuple(f"{disk['path']}/" for disk in (*coming, *(there[name] for name in gone)))
+    # What is inside one that goes would go with it, inside one that comes be hidden. Its mount point stays: that one may be read-only then
+    inner = {
+        name: disk.get(_MADE, "")
+        for name, disk in there.items()
+        if name not in gone and f"{disk['path']}/".startswith(covers)
+    }
+    for name in sorted([*gone, *inner], key=lambda name: there[name]["path"], reverse=True):  # the top first
         with _in_doubt(spec, there, name, there[name]):
-            await _out(spec, pid, there[name])
+            await _out(spec, pid, {**there[name], _MADE: ""} if name in inner else there[name])
             del there[name]
     for name, disk in sorted(wanted.items(), key=lambda item: item[1]["path"]):  # what is on top comes later
         if name not in there:
             try:
                 with _in_doubt(spec, there, name, disk):
-                    there[name] = _with_made(disk, await _in(spec, pid, disk))
+                    there[name] = _with_made(disk, await _in(spec, pid, disk, inner.get(name, "")))
             except DriverError as error:
                 raise DriverError(f'Failed to start device "{name}": {error}') from error
 
@@ -100,9 +108,9 @@ def _compared(disk: Disk) -> dict[str, str]:
     return {key: value for key, value in disk.items() if key not in (_MADE, "beneath")}
 
 
-async def _in(spec: InstanceSpec, pid: int, disk: Disk) -> str:
+async def _in(spec: InstanceSpec, pid: int, disk: Disk, made: str) -> str:
     """Return the number of the mount point if it was made for this disk."""
-    request = await _request(spec, disk)
+    request = await _request(spec, disk, made)
     if not request:
         return ""
     return (await run_helper("mount_helper", ["attach"], [("pid", str(pid)), *request.items()])).get("made", "")

@@ -332,3 +332,15 @@ async def test_a_change_whose_daemon_dies_before_the_helper_answers_is_taken_bac
             await lxc_machine.driver.update_devices(after)
     await lxc_machine.driver.update_devices(before)
     assert (await sh(lxc_machine, running, "cat /proc/mounts")).count(" /mnt/v ") == had
+
+
+async def test_a_disk_stays_when_one_around_it_comes_changes_or_goes(
+    lxc_machine: Machine, running: InstanceSpec, tmp_path: Path
+) -> None:
+    for name in ("outer", "inner"):
+        (tmp_path / name).mkdir()
+    (tmp_path / "inner/file").write_text("here")
+    outer, inner = disk(tmp_path / "outer", "/m", shift="true"), disk(tmp_path / "inner", "/m/x")
+    for around in ({}, {"o": outer}, {"o": {**outer, "readonly": "true"}}, {}):
+        await lxc_machine.driver.update_devices(replace(running, devices={"i": inner, **around}))
+        assert await sh(lxc_machine, running, "cat /m/x/file; grep -c ' /m/x ' /proc/mounts") == "here1\n"

@@ -10,9 +10,10 @@ from collections.abc import Iterable, Mapping
 from typing import Final
 
 from msgspec import Struct
+from msgspec.structs import replace
 
 from incus_actors.domain.disk_devices import state_bytes
-from incus_actors.domain.instances import root_disk
+from incus_actors.domain.instances import is_root_disk, root_disk
 from incus_actors.domain.leases.leases import AUTO, COPIES, COPY, MODE
 from incus_actors.domain.project_rules import IMAGES, VOLUME, Subject, disk_of
 from incus_actors.errors import MemberError
@@ -109,6 +110,19 @@ def check_new_limits(name: str, old: Config, new: Config, present: Iterable[Subj
         total = _total(name, key, everyone)
         if total > _parsed(key, limit):
             raise MemberError(f'"{key}" is too low: current total is "{_printed(key, total)}"')
+
+
+def with_disk(subject: Subject, left: str) -> Subject:
+    """Return an instance whose root disk has more than it should: a profile made it smaller, and it couldn't follow yet."""
+    try:
+        if parse_size(disk_of(subject)[1] or "0") >= parse_size(left):
+            return subject
+    except ValueError:
+        return subject  # who adds it up says what is wrong with it
+    devices = {
+        name: {**device, "size": left} if is_root_disk(device) else device for name, device in subject.devices.items()
+    }
+    return replace(subject, devices=devices)
 
 
 def larger(key: str, one: str, other: str) -> str:

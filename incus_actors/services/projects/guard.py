@@ -16,7 +16,7 @@ from incus_actors import lazy
 from incus_actors.domain import project_limits as limits
 from incus_actors.domain import project_rules as rules
 from incus_actors.domain.instance_config import DISK_SIZE, HELD, SAVED
-from incus_actors.domain.instances import ProfileLayer, check_state_kept, expand_config, expand_devices, is_root_disk
+from incus_actors.domain.instances import ProfileLayer, check_state_kept, expand_config, expand_devices
 from incus_actors.domain.leases.leases import MODE
 from incus_actors.domain.project_rules import Subject
 from incus_actors.errors import BadRequestError, MemberError
@@ -99,14 +99,14 @@ def _instances(db: Reader, project: str) -> dict[str, Subject]:
     found = {record.name: _subject(record) for record in records}
     for name, size in size_queries.left(db, project).items():
         if name in found:
-            found[name] = _with_disk(found[name], size)
+            found[name] = limits.with_disk(found[name], size)
     for record in records:
         snapshots = snapshot_queries.snapshots(db, [record.id]) if record.id in returning else {}
         for row in snapshots.get(record.id, []):
             if row.name == returning[record.id].get(snapshot_plans.NAME):
                 config, devices = expand_config(record.layers, row.config), expand_devices(record.layers, row.devices)
                 size = returning[record.id].get(snapshot_plans.SIZE, "0")
-                becomes = _with_disk(Subject(record.name, record.type, config, devices), size)
+                becomes = limits.with_disk(Subject(record.name, record.type, config, devices), size)
                 found[record.name] = replace(found[record.name], becomes=becomes)
     return {one.name: one for one in _with_held(db, project, found.values())}
 
@@ -120,19 +120,6 @@ def _with_held(db: Reader, project: str, instances: Iterable[Subject]) -> list[S
             if one is not None and key in one.config and limits.larger(key, one.config[key], held) != one.config[key]:
                 found[name] = replace(one, config={**one.config, key: held})
     return list(found.values())
-
-
-def _with_disk(subject: Subject, left: str) -> Subject:
-    """Return an instance whose root disk has more than it should: a profile made it smaller, and it couldn't follow yet."""
-    try:
-        if parse_size(rules.disk_of(subject)[1] or "0") >= parse_size(left):
-            return subject
-    except ValueError:
-        return subject  # who adds it up says what is wrong with it
-    devices = {
-        name: {**device, "size": left} if is_root_disk(device) else device for name, device in subject.devices.items()
-    }
-    return replace(subject, devices=devices)
 
 
 def resized(db: Reader, profile_id: int, layer: ProfileLayer) -> dict[int, str]:
@@ -373,8 +360,16 @@ def _check_changed(db: Reader, what: str, project: _Project, changed: Sequence[S
             allowed.check_subject(project.name, project.config, subject)
         if not changed or not limits.has_limits(project.config):
             return devices
-        names = [subject.name for subject in changed]
-        return joined(devices, _take_for_instances(db, project, changed, names, _instances(db, project.name)))
+        names, present = [subject.name for subject in changed], _instances(db, project.name)
+        room = _take_for_instances(db, project, changed, names, present)
+        # Disks follow a profile afterwards, if they can: what they have not given back yet pays for no copies, and no "size.state"
+        before = [present[name] for name in names if name in present]
+        had = {one.name: rules.disk_of(one)[1] for one in before}
+        sizes = had if what == "profile" else size_queries.left(db, project.name)
+        meanwhile = [limits.with_disk(one, sizes.get(one.name) or "0") for one in changed]
+        if meanwhile != list(changed) and limits.growth(project.name, project.config, meanwhile, before, ()):
+            room = _take_for_instances(db, project, meanwhile, names, present)
+        return joined(devices, room)
     except MemberError as error:
         raise MemberError(f"Failed checking if {what} update allowed: {error}") from None
 

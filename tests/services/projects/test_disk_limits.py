@@ -29,6 +29,7 @@ from incus_actors.model.instances import (
     InstanceStatePut,
 )
 from incus_actors.model.volumes import BackupsPost, SnapshotsPost, VolumePost, VolumePut, VolumesPost
+from incus_actors.services.projects.guard import check_profile
 from incus_actors.services.storage.volume_tools import VolumeAddress
 from incus_actors.state.queries import instances as queries
 from incus_actors.state.queries import volumes as volume_queries
@@ -396,3 +397,20 @@ async def test_a_disk_does_not_shrink_while_generations_hold_what_it_had(machine
     assert life.get("default", "c1").devices == root(str(10 << 20))
     kept.clear()
     await life.patch("default", "c1", InstancePatch(devices=root("5MiB")))
+
+
+async def test_copies_are_asked_for_at_the_size_that_a_disk_still_has(machine):
+    await machine.execute(
+        "INSERT INTO profiles_devices_config (profile_device_id, key, value) SELECT id, 'size', '10MiB' FROM profiles_devices ORDER BY id"
+    )
+    await machine.create("c1", source=NOTHING)
+    life, copies = machine.instances.life, {"user.actors.ha": "copy"}
+    smaller = replace(life.record("default", "c1").layers[0], devices=root("1MiB"))
+    with pytest.raises(MemberError, match="Reached maximum aggregate"):
+        check_profile(machine.database, "default", 1, replace(smaller, config=copies))
+    await limit(machine, limits__disk__pool__local="5MiB")
+    check_profile(machine.database, "default", 1, smaller)  # the way back under a limit
+    await machine.execute("UPDATE profiles_devices_config SET value = '1MiB' WHERE key = 'size'")
+    await machine.execute("INSERT INTO instances_config (instance_id, key, value) VALUES (1, ?, '10MiB')", DISK_SIZE)
+    with pytest.raises(MemberError, match="Reached maximum aggregate"):
+        await life.patch("default", "c1", InstancePatch(config=copies))

@@ -33,7 +33,7 @@ from incus_actors.actors.storage.messages import (
     UndoRefresh,
 )
 from incus_actors.actors.storage.plans import added
-from incus_actors.domain.instance_config import SAVED
+from incus_actors.domain.instance_config import SAVED, parse_size
 from incus_actors.domain.instances import expand_config, expand_devices, only_removes, root_disk
 from incus_actors.drivers.base import DriverError, KeepsMemory, RunStatus
 from incus_actors.drivers.storage.base import MOMENT
@@ -248,6 +248,7 @@ class SnapshotPlans:
         if found is not None:  # with the size that it will be said to have
             devices = await restored_devices(self._host, record, found)
             record = replace(record, expanded_devices=expand_devices(record.layers, devices))
+            work.details[SIZE] = str(own_size(self._host.volume_of(record)))  # its copies may go meanwhile
         await self._ask(RestoreSnapshot(self._host.volume_of(record), work.details[NAME]))
 
     async def _restore_rows(self, work: Work) -> Transaction | None:
@@ -257,7 +258,7 @@ class SnapshotPlans:
             await drop_memory(self._host, self._system, record)
         if found is None:
             return None
-        devices = await restored_devices(self._host, record, found)
+        devices = await restored_devices(self._host, record, found, parse_size(work.details.get(SIZE, "0")))
         again = instance_transactions.restore(record.id, record.node_id, restored_config(record, found), devices)
         # What the volume has now of its memory counts only if that is wanted.
         goes_on = (
@@ -303,9 +304,10 @@ def restored_config(record: InstanceRecord, found: InstanceSnapshotRow) -> dict[
     return config
 
 
-async def restored_devices(host: Host, record: InstanceRecord, found: InstanceSnapshotRow) -> Devices:
+async def restored_devices(host: Host, record: InstanceRecord, found: InstanceSnapshotRow, got: int = 0) -> Devices:
     """Return the devices of an instance that goes back to a snapshot: those that it had, in the pool where it is now. If that can't make the root disk as small as
-    they say, or it has copies of a larger one, they say how large it will be: limits of projects count that. Raises DriverError."""
+    they say, or it has copies of a larger one, they say how large it will be: limits of projects count that.
+    `got`: its size, if it has gone back already. Raises DriverError."""
     devices = {name: dict(device) for name, device in found.devices.items()}
     expanded = expand_devices(record.layers, devices)
     name, root = root_disk(expanded)
@@ -314,7 +316,7 @@ async def restored_devices(host: Host, record: InstanceRecord, found: InstanceSn
         root = devices[name] = {**root, "pool": volume.pool.name}
     if size := own_size(volume):
         least = await host.storage[volume.pool.driver].size_min(volume, found.name)
-        least = max(least, await size_in_copies(host, record))
+        least = max(least, got, await size_in_copies(host, record))
         if size < least:
             devices[name] = {**root, "size": str(least)}
     return devices

@@ -414,3 +414,21 @@ async def test_copies_are_asked_for_at_the_size_that_a_disk_still_has(machine):
     await machine.execute("INSERT INTO instances_config (instance_id, key, value) VALUES (1, ?, '10MiB')", DISK_SIZE)
     with pytest.raises(MemberError, match="Reached maximum aggregate"):
         await life.patch("default", "c1", InstancePatch(config=copies))
+
+
+async def test_a_restored_disk_counts_as_what_it_got_though_its_copies_go_meanwhile(machine, monkeypatch):
+    await machine.create("c1", source=NOTHING, devices=root("5MiB"))
+    life, snapshots, sizes = machine.instances.life, machine.instances.snapshots, []
+    await snapshots.create("default", "c1", InstanceSnapshotsPost(name="s"))
+    await life.patch("default", "c1", InstancePatch(devices=root("10MiB")))
+    record = life.record("default", "c1")
+    kept = [f"{key_of(record.id, record.created_at)}@1.1-a"]
+
+    async def restore(_actor, _driver, volume, _snapshot) -> None:
+        sizes.append(volume.config["size"])
+        kept.clear()
+
+    monkeypatch.setattr(machine.storage.generations, "there", mock.AsyncMock(return_value=kept))
+    monkeypatch.setattr("incus_actors.actors.storage.storage.StorageActor._restore", restore)
+    await snapshots.restore("default", "c1", "s")
+    assert life.get("default", "c1").devices == root(*sizes)

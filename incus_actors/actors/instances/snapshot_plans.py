@@ -38,7 +38,7 @@ from incus_actors.domain.instances import expand_config, expand_devices, only_re
 from incus_actors.drivers.base import DriverError, KeepsMemory, RunStatus
 from incus_actors.drivers.storage.base import MOMENT
 from incus_actors.drivers.storage.pool_threads import on_pool
-from incus_actors.drivers.storage.sizes import own_size
+from incus_actors.drivers.storage.sizes import check_beside, own_size
 from incus_actors.drivers.storage.specs import VolumeSpec
 from incus_actors.errors import ApiError, BadRequestError, NotFoundError
 from incus_actors.model.instances import Devices
@@ -234,6 +234,7 @@ class SnapshotPlans:
         volume, driver = self._host.volume_of(record), self._host.driver.of(record.type)
         if isinstance(driver, KeepsMemory):
             async with self._host.storage[volume.pool.driver].readable(volume, found.name) as path:
+                await check_beside(path, root_disk(devices)[1])
                 await driver.check_saved(replace(spec, volume_dir=path))
 
     def _wanted(self, work: Work) -> tuple[InstanceRecord, InstanceSnapshotRow | None]:

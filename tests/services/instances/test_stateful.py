@@ -314,3 +314,13 @@ async def test_it_goes_on_only_with_the_volumes_that_it_had_whatever_their_names
     assert (await api("GET", ONE))[1]["devices"]["d"]["source"] == "e"
     assert await change(api, action="start", stateful=True) == ""
     assert machine.qemu.calls[-1] == "goes on"
+
+
+async def test_the_memory_of_a_snapshot_must_fit_into_the_room_that_its_profile_gives_now(machine, api):
+    await api("POST", f"{ONE}/snapshots", {"name": "s1", "stateful": True})
+    os.truncate(next(machine.server.directory.glob(f"storage-pools/**/s1/{FILE}")), 256 << 20)
+    await machine.execute(
+        "INSERT INTO profiles_devices_config (profile_device_id, key, value) SELECT id, 'size.state', '1MiB' FROM profiles_devices ORDER BY id"
+    )
+    assert "size.state" in (await api("PUT", ONE, {"restore": "s1", "stateful": True}))[1]["err"]
+    assert machine.qemu.calls.count("start v1") == 1

@@ -37,7 +37,7 @@ from incus_actors.actors.instances.messages import (
     Update,
 )
 from incus_actors.actors.instances.plans import check_pool, rename
-from incus_actors.actors.instances.snapshot_plans import check_no_plan
+from incus_actors.actors.instances.snapshot_plans import check_no_plan, drop_memory
 from incus_actors.actors.instances.updates import Updates
 from incus_actors.actors.plans.plans import Plans
 from incus_actors.actors.runtime.actor import Actor, Later
@@ -308,6 +308,8 @@ class InstanceActor(Actor):
             )
             await self._stopped(record, message.caller, "instance-shutdown", message.keep_power, saved=clean.saved)
             if message.stateful and not clean.saved:
+                if message.keep_power or not record.ephemeral:  # else it is gone
+                    await drop_memory(self._host, self.context.system, record)
                 raise BadRequestError("The instance was stopped by force before its memory was saved")
         finally:
             if message.stateful and not clean.saved:

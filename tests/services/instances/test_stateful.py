@@ -324,3 +324,18 @@ async def test_the_memory_of_a_snapshot_must_fit_into_the_room_that_its_profile_
     )
     assert "size.state" in (await api("PUT", ONE, {"restore": "s1", "stateful": True}))[1]["err"]
     assert machine.qemu.calls.count("start v1") == 1
+
+
+async def test_one_that_is_killed_at_the_last_moment_keeps_no_memory(machine, api, monkeypatch):
+    save = machine.qemu.save
+
+    async def slowly(spec):
+        await save(spec)
+        await asyncio.Event().wait()
+
+    monkeypatch.setattr(machine.qemu, "save", slowly)
+    saving = spawn(change(api, **STOP), name="saving")
+    await until(lambda: not machine.qemu.running)
+    await change(api, action="stop", force=True)
+    assert "before its memory was saved" in await saving
+    assert not (machine.host.spec(machine.host.record(1)).volume_dir / FILE).exists()

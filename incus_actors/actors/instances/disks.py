@@ -441,6 +441,8 @@ def identity(host: Host, project: str, device: Mapping[str, str]) -> str:
     if not is_volume(device):
         return device.get("source", "")
     try:
-        return _row(host, project, device).identity + device["source"].partition("/")[2]
+        row = _row(host, project, device)
     except BadRequestError:
         return ""
+    only_read = row.content == "iso" or is_true(device.get("readonly"))  # each member may have its own
+    return "read-only" if only_read else row.identity + device["source"].partition("/")[2]

@@ -339,3 +339,23 @@ async def test_one_that_is_killed_at_the_last_moment_keeps_no_memory(machine, ap
     await change(api, action="stop", force=True)
     assert "before its memory was saved" in await saving
     assert not (machine.host.spec(machine.host.record(1)).volume_dir / FILE).exists()
+
+
+async def test_it_goes_on_with_another_members_volume_that_it_only_reads(pair):
+    for one in pair:
+        qemu = RememberingDriver(DriverInfo("qemu", "9.1", confines=True))
+        one.host.driver = InstanceDrivers({"container": one.driver, "virtual-machine": qemu})
+        await one.volumes.life.create(
+            "local", "default", VolumesPost(name="a", content_type="block", config={"size": "1MiB"})
+        )
+    config = {"migration.stateful": "true", "limits.memory": "256MiB"}
+    devices = {"d": {"type": "disk", "pool": "local", "source": "a", "readonly": "true"}}
+    await pair[0].create(
+        "v1", type="virtual-machine", source=InstanceSource(type="none"), start=True, config=config, devices=devices
+    )
+    async with served(pair[0]) as api:
+        assert await change(api, **STOP) == ""
+        status, operation = await api("POST", f"{ONE}?target=node2", {"name": "v1", "migration": True})
+        assert status == 200, operation
+    async with served(pair[1]) as api:
+        assert await change(api, action="start", stateful=True) == ""

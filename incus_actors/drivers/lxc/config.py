@@ -258,6 +258,11 @@ def has_fuse(spec: InstanceSpec) -> bool:
     return not is_held_close(spec)
 
 
+def usual_rules(spec: InstanceSpec) -> tuple[str, ...]:
+    """Return the device nodes that an instance may use without being given them."""
+    return (*_DEVICES_ALLOWED, _FUSE_ALLOWED) if has_fuse(spec) else _DEVICES_ALLOWED
+
+
 def process_limits(config: Config) -> list[tuple[str, str]]:
     """Return what each process of an instance may use, ("nofile", "100:200"): liblxc sees to that for init and its children only."""
     return [(match[1], value) for key, value in sorted(config.items()) if value and (match := _PRLIMIT.fullmatch(key))]
@@ -298,8 +303,7 @@ def _limits(spec: InstanceSpec, facts: LxcMachine) -> list[tuple[str, str]]:
     if "devices" in versions:
         prefix = "lxc.cgroup" if versions["devices"] == 1 else "lxc.cgroup2"
         items.append((f"{prefix}.devices.deny", "a"))
-        fuse = (_FUSE_ALLOWED,) if has_fuse(spec) else ()
-        items += [(f"{prefix}.devices.allow", rule) for rule in (*_DEVICES_ALLOWED, *fuse, *facts.device_rules)]
+        items += [(f"{prefix}.devices.allow", rule) for rule in (*usual_rules(spec), *facts.device_rules)]
     for name, value in limit_files(spec.config, facts.machine, spec.disk_name).items():
         prefix = "lxc.cgroup" if versions[name.partition(".")[0]] == 1 else "lxc.cgroup2"
         items.append((f"{prefix}.{name}", value))

@@ -1,6 +1,6 @@
 """What a running container was given, in a file beside the instance: also a daemon that comes later can read it.
 
-Owns reading and replacing such a file; used by lxc_disks, lxc_nics and lxc_proxies, each with a file of its own.
+Owns reading and replacing such a file; used by lxc_disks, lxc_nodes, lxc_nics and lxc_proxies, each with a file of its own.
 """
 
 from __future__ import annotations

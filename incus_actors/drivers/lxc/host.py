@@ -38,6 +38,7 @@ with lazy.imports():
         lease_group,
         monitor_group,
         nic_parent,
+        usual_rules,
     )
     from incus_actors.drivers.lxc.running import RunningContainer
     from incus_actors.drivers.measured import FileSystem, Measured
@@ -237,8 +238,12 @@ class LxcHost:
 
     async def permit(self, running: RunningContainer, spec: InstanceSpec, extension: Path | None) -> None:
         """Let a running container's group use the device nodes of `spec`, and no others of before. Raises DriverError."""
-        old, new = set(lxc_nodes.rules(running.spec)), set(lxc_nodes.rules(spec))
-        for name, changed in (("devices.deny", sorted(old - new)), ("devices.allow", sorted(new - old))):
+        (certain, old), new = lxc_nodes.noted(spec), set(lxc_nodes.rules(spec))
+        if certain == old == new:
+            return
+        lxc_nodes.note(spec, certain & new, old | new)
+        gone = old.difference(new, usual_rules(spec))
+        for name, changed in (("devices.deny", sorted(gone)), ("devices.allow", sorted(new - certain))):
             for rule in changed:
                 directory = self.layout.directory("devices", running.group)
                 if directory is None:  # the unified hierarchy: liblxc exchanges its BPF program
@@ -249,6 +254,7 @@ class LxcHost:
                     (directory / name).write_text(rule)
                 except OSError as error:
                     raise DriverError(f"Failed to change {name} of {spec.name}: {error.strerror}") from error
+        lxc_nodes.note(spec, new)
 
     def files_memory(self, spec: InstanceSpec) -> Path | None:
         """Return the file by which a helper at a container's files, or of a command, enters a group that has as much memory as the container: what it writes

@@ -1,6 +1,6 @@
 """Device nodes of the host in containers (unix-char, unix-block): made beside the instance, then mounted like a file.
 
-Owns the directory `devices/` of an instance and the rules that let its control group use them. Called by
+Owns the directory `devices/` of an instance and the rules that let its control group use them (`rules.json`). Called by
 drivers/lxc/devices.py; must never make a node that its device does not name.
 """
 
@@ -8,12 +8,13 @@ from __future__ import annotations
 
 import os
 import stat
-from collections.abc import Mapping
+from collections.abc import Iterable, Mapping
 from pathlib import Path
 from urllib.parse import quote
 
 from incus_actors.domain.unix_devices import MODE_DEFAULT, paths_of
 from incus_actors.drivers.base import DriverError, InstanceSpec
+from incus_actors.drivers.lxc import device_notes
 from incus_actors.model.config_values import is_true
 
 TYPES = ("unix-block", "unix-char")
@@ -64,6 +65,18 @@ def rules(spec: InstanceSpec) -> list[str]:
         if number is not None:
             found.append(rule_of(device, number))
     return found
+
+
+def note(spec: InstanceSpec, certain: Iterable[str], in_doubt: Iterable[str] = ()) -> None:
+    """Record the rules that a running container has: the nodes of the host that they were made of may change, or go."""
+    found = {rule: {"certain": False} for rule in in_doubt} | {rule: {"certain": True} for rule in certain}
+    device_notes.write(spec.instance_dir / "rules.json", found)
+
+
+def noted(spec: InstanceSpec) -> tuple[set[str], set[str]]:
+    """Return the rules that a running container has for certain, and all that it may have."""
+    found = device_notes.read(spec.instance_dir / "rules.json")
+    return {rule for rule, about in found.items() if about["certain"]}, set(found)
 
 
 def _number(name: str, device: Mapping[str, str]) -> tuple[int, int] | None:

@@ -18,6 +18,7 @@ from incus_actors.drivers.lxc import devices as lxc_devices
 from incus_actors.drivers.lxc import disks as lxc_disks
 from incus_actors.drivers.lxc import liblxc, notify, seccomp
 from incus_actors.drivers.lxc import nics as lxc_nics
+from incus_actors.drivers.lxc import nodes as lxc_nodes
 from incus_actors.drivers.lxc.config import comes_by_hook, host_interface, inside_name, lxc_config, peer_interface
 from incus_actors.drivers.lxc.host import LxcHost, load_modules, require_parents
 from incus_actors.drivers.networks.network_helper import NetworkHelper
@@ -65,6 +66,7 @@ class Starter:
         facts = await self._host.facts(spec)
         items = lxc_config(spec, facts)
         given = lxc_devices.with_nodes(spec)
+        lxc_nodes.note(spec, facts.device_rules)
         await lxc_disks.note_wanted(given)
         facts.seccomp_file.write_text(seccomp.policy(spec.config, restricted=spec.restricted))
         facts.post_stop_hook.write_text(liblxc.POST_STOP_HOOK)

@@ -344,3 +344,34 @@ async def test_a_disk_stays_when_one_around_it_comes_changes_or_goes(
     for around in ({}, {"o": outer}, {"o": {**outer, "readonly": "true"}}, {}):
         await lxc_machine.driver.update_devices(replace(running, devices={"i": inner, **around}))
         assert await sh(lxc_machine, running, "cat /m/x/file; grep -c ' /m/x ' /proc/mounts") == "here1\n"
+
+
+async def follow(machine: Machine, spec: InstanceSpec, **devices: dict[str, str]) -> None:
+    """As an update does it."""
+    await machine.driver.apply_limits(replace(spec, devices=devices))
+    await machine.driver.update_devices(replace(spec, devices=devices))
+
+
+async def test_a_device_node_may_be_used_just_while_it_is_given(
+    lxc_machine: Machine, running: InstanceSpec, tmp_path: Path
+) -> None:
+    async def forbidden() -> bool:  # no driver has this number
+        return "not permitted" in await sh(lxc_machine, running, "cat /kept 2>&1; true")
+
+    for name in ("node", "kept"):
+        os.mknod(tmp_path / name, 0o20000, os.makedev(60, 1))
+    (tmp_path / "kept").chmod(0o666)
+    node, kept = {"type": "unix-char", "source": f"{tmp_path}/node", "path": "/n"}, disk(tmp_path / "kept", "/kept")
+    with pytest.raises(DriverError, match="Missing source"):
+        await follow(lxc_machine, running, n=node, bad=disk(tmp_path / "nothing", "/bad"))
+    await follow(lxc_machine, running, kept=kept)
+    assert await forbidden()
+    await follow(lxc_machine, running, kept=kept, n=node)
+    assert not await forbidden()
+    await lxc_machine.driver.stop(running, force=True)
+    await lxc_machine.driver.start(replace(running, devices={"n": node}))
+    await follow(lxc_machine, running, n=node, z={**node, "source": "/dev/zero", "path": "/z"})
+    (tmp_path / "node").unlink()
+    await follow(lxc_machine, running, kept=kept)
+    assert await forbidden()
+    await sh(lxc_machine, running, "head -c1 /dev/zero")  # which all have

@@ -105,7 +105,7 @@ def as_disks(spec: InstanceSpec, base: tuple[int, int]) -> dict[str, dict[str, s
             raise DriverError(f'Failed to start device "{name}": {error.strerror} ({node})') from error
         except OverflowError as error:
             raise DriverError(f'Failed to start device "{name}": A number in it is too large') from error
-        disks[name] = {"source": str(node), "path": paths_of(device)[1], "node": "true"}
+        disks[name] = {"source": str(node), "path": paths_of(device)[1], "node": rule_of(device, number)}
     return disks
 
 

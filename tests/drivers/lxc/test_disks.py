@@ -375,3 +375,9 @@ async def test_a_device_node_may_be_used_just_while_it_is_given(
     await follow(lxc_machine, running, kept=kept)
     assert await forbidden()
     await sh(lxc_machine, running, "head -c1 /dev/zero")  # which all have
+
+
+async def test_a_device_node_gets_another_source(lxc_machine: Machine, running: InstanceSpec) -> None:
+    for source, minor in (("/dev/null", "3\n"), ("/dev/zero", "5\n")):
+        await follow(lxc_machine, running, n={"type": "unix-char", "source": source, "path": "/dev/n"})
+        assert await sh(lxc_machine, running, "stat -c %T /dev/n") == minor

@@ -21,6 +21,7 @@ Disk = Mapping[str, str]
 _KEYS = ("source", "path", "readonly", "recursive", "shift", "required", "optional", "node", "propagation", "beneath")
 HELD_S: Final = 10.0  #: another container may keep a directory of a volume
 _MADE = "made"  #: the inode number of a mount point that we have made
+_MISSING = "missing"  #: in its place: the source was not there, so nothing was mounted
 _DOUBT = (
     "doubt"  #: while it is plugged in or out: a daemon that comes later takes it out, and gives it anew if it is wanted
 )
@@ -44,10 +45,10 @@ def note(spec: InstanceSpec, disks: Mapping[str, Disk]) -> None:
 def note_started(spec: InstanceSpec) -> None:
     """Record what a container was given after `note_wanted`, and which mount points were made for it."""
     try:
-        made = dict(decode_fields(start_file(spec, ".made").read_bytes()[4:]))
+        made, other = dict(decode_fields(start_file(spec, ".made").read_bytes()[4:])), _MISSING
     except (OSError, ValueError):
-        made = {}
-    note(spec, {name: _with_made(disk, made.get(disk["path"], "")) for name, disk in disks_of(spec).items()})
+        made, other = {}, "" if start_file(spec).exists() else _MISSING
+    note(spec, {name: _with_made(disk, made.get(disk["path"], other)) for name, disk in disks_of(spec).items()})
 
 
 def _with_made(disk: Disk, made: str) -> dict[str, str]:
@@ -80,7 +81,8 @@ async def plug(spec: InstanceSpec, pid: int) -> None:
     }
     for name in sorted([*gone, *inner], key=lambda name: there[name]["path"], reverse=True):  # the top first
         with _in_doubt(spec, there, name, there[name]):
-            await _out(spec, pid, {**there[name], _MADE: ""} if name in inner else there[name])
+            if there[name].get(_MADE) != _MISSING:
+                await _out(spec, pid, {**there[name], _MADE: ""} if name in inner else there[name])
             del there[name]
     for name, disk in sorted(wanted.items(), key=lambda item: item[1]["path"]):  # what is on top comes later
         if name not in there:
@@ -109,10 +111,10 @@ def _compared(disk: Disk) -> dict[str, str]:
 
 
 async def _in(spec: InstanceSpec, pid: int, disk: Disk, made: str) -> str:
-    """Return the number of the mount point if it was made for this disk."""
+    """Return the number of the mount point if it was made for this disk, or _MISSING."""
     request = await _request(spec, disk, made)
     if not request:
-        return ""
+        return _MISSING
     return (await run_helper("mount_helper", ["attach"], [("pid", str(pid)), *request.items()])).get("made", "")
 
 

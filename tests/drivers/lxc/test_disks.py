@@ -381,3 +381,13 @@ async def test_a_device_node_gets_another_source(lxc_machine: Machine, running: 
     for source, minor in (("/dev/null", "3\n"), ("/dev/zero", "5\n")):
         await follow(lxc_machine, running, n={"type": "unix-char", "source": source, "path": "/dev/n"})
         assert await sh(lxc_machine, running, "stat -c %T /dev/n") == minor
+
+
+async def test_a_disk_that_was_missing_takes_no_other_mount_along(lxc_machine: Machine, tmp_path: Path) -> None:
+    spec = await lxc_machine.create("g1-disks")
+    a, b = (disk(tmp_path / "nothing", path, required="false") for path in ("/a", "/b"))
+    await lxc_machine.driver.start(replace(spec, devices={"a": a}))
+    await follow(lxc_machine, spec, a=a, b=b)
+    await sh(lxc_machine, spec, "for d in /a /b; do mkdir $d && mount -t tmpfs none $d && touch $d/own; done")
+    await follow(lxc_machine, spec)
+    await sh(lxc_machine, spec, "cat /a/own /b/own")

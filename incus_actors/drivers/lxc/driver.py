@@ -222,16 +222,16 @@ class LxcDriver:
     async def _apply_limits(self, spec: InstanceSpec, running: RunningContainer) -> None:
         await load_modules(spec.config.get("linux.kernel_modules", ""))
         files = changed_files(running.spec.config, spec.config, self._host.machine(), spec.disk_name)
+        old, new = await on_pool(throttles.wanted, running.spec), await on_pool(throttles.wanted, spec)
         try:
             await self._host.write_limits(running, files)
         except (OSError, DriverError) as error:
             log.warning("%s: its limits can't be written: %s", spec.name, error)
             await self._host.take_limits_back(running, spec)
             raise DriverError("setting cgroup item for the container failed") from error
+        running.spec = spec  # if the rest fails, the way back begins here
         await self._host.projects.limit(spec)
-        old, new = await on_pool(throttles.wanted, running.spec), await on_pool(throttles.wanted, spec)
         await throttles.apply(self._host.layout, running.group, old, new)
-        running.spec = spec
 
     async def update_devices(self, spec: InstanceSpec) -> None:
         """Plug devices in and out of a running container. Raises DriverError."""

@@ -391,3 +391,14 @@ async def test_a_disk_that_was_missing_takes_no_other_mount_along(lxc_machine: M
     await sh(lxc_machine, spec, "for d in /a /b; do mkdir $d && mount -t tmpfs none $d && touch $d/own; done")
     await follow(lxc_machine, spec)
     await sh(lxc_machine, spec, "cat /a/own /b/own")
+
+
+async def test_other_limits_do_not_stay_when_that_of_a_disk_is_refused(
+    lxc_machine: Machine, running: InstanceSpec
+) -> None:
+    before = (await lxc_machine.driver.state(running)).memory_total_bytes
+    slow = disk(Path("/proc"), "/m", **{"limits.max": "1MB"})
+    with pytest.raises(DriverError, match="limits need a disk"):
+        await follow(lxc_machine, replace(running, config={"limits.memory": "64MiB"}), slow=slow)
+    await follow(lxc_machine, running)
+    assert (await lxc_machine.driver.state(running)).memory_total_bytes == before

@@ -49,7 +49,7 @@ def wanted(spec: InstanceSpec) -> Wanted:
         for key, ways in _KEYS.items():
             if text := device.get(key, ""):
                 unit, value = parsed(text, restricted=spec.restricted)
-                for way in ways:
+                for way in ways if value else ():  # 0 is no limit
                     place = (number, way, unit)
                     found[place] = min(value, found.get(place, value))
     return found

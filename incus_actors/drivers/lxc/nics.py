@@ -10,7 +10,7 @@ from __future__ import annotations
 import asyncio
 import hashlib
 import logging
-from collections.abc import Mapping
+from collections.abc import Iterator, Mapping
 from pathlib import Path
 from typing import Any, Final, Protocol
 from weakref import WeakValueDictionary
@@ -282,7 +282,7 @@ async def _plug(helper: NetworkHelper, spec: InstanceSpec, hands: Hands) -> None
         await _untune(helper, there[name])
         del there[name]
         note(spec, there)
-    for name, nic in wanted.items():
+    for name, nic in [*_losing_routes(there, wanted), *wanted.items()]:
         before = there.get(name, {})
         if _asked(before) == _asked(nic):
             continue
@@ -299,6 +299,15 @@ async def _plug(helper: NetworkHelper, spec: InstanceSpec, hands: Hands) -> None
             raise DriverError(f'Failed to start device "{name}": {error}') from error
         there[name] = nic
         note(spec, there)
+
+
+def _losing_routes(there: Mapping[str, Nic], wanted: Mapping[str, Nic]) -> Iterator[tuple[str, dict[str, str]]]:
+    """Yield the nics that lose a route, with only those that they keep. They come first: another one may get it."""
+    for name, old in there.items():
+        new, had = wanted[name], set(routed.others(old))
+        if had.difference(routed.others(new)):
+            keys = new.keys() & {"ipv4.routes", "ipv6.routes"}
+            yield name, {**new, **{key: ",".join(one for one in items(new[key]) if one in had) for key in keys}}
 
 
 def _between(old: Nic, new: Nic) -> Nic:

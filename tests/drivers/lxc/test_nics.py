@@ -440,3 +440,11 @@ async def test_a_name_that_the_kernel_refuses_leaves_nothing(lxc_machine: Machin
     assert links() == set()
     await lxc_machine.driver.update_devices(running)
     assert set(await interfaces(lxc_machine, running)) == {"eth0"}
+
+
+@pytest.mark.parametrize("nic", [BRIDGED, {"type": "nic", "nictype": "p2p"}])
+async def test_a_route_changes_its_nic(lxc_machine: Machine, running: InstanceSpec, nic: dict[str, str]) -> None:
+    for name in "bab":
+        devices = {"a": nic, "b": nic, name: {**nic, "ipv4.routes": "10.77.0.0/24"}}
+        await lxc_machine.driver.update_devices(replace(running, devices=devices))
+        assert ip("route").count("10.77.0.0/24") == 1

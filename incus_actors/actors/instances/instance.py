@@ -67,6 +67,7 @@ class InstanceActor(Actor):
         self._updates = Updates(host, lambda: self.context.system, self._follow_when_decided)
         self._autorestarts = Autorestarts()
         self._for_host = False  #: it was last stopped because its host goes away
+        self._restarting = False  #: also after a restart has failed: it may end for that yet
         self._unrecorded: dict[str, str | None] = {}  #: what it has become, and the rows don't say
 
     async def started(self) -> None:
@@ -240,6 +241,7 @@ class InstanceActor(Actor):
                 await self._set_keys({SAVED: None})
             raise
         self._updates.profiles.started(record)
+        self._restarting = False
         self._watch(spec)
         keys: dict[str, str | None] = {
             _POWER: "RUNNING",
@@ -283,7 +285,7 @@ class InstanceActor(Actor):
             return Later(waiting.cut_short(self._host, self._id, self.context.self_ref, message))
         record = self._ready()
         self._check_running(record)
-        self._for_host = message.keep_power and not message.by_plan
+        self._for_host, self._restarting = message.keep_power and not message.by_plan, False
         if message.stateful:
             stateful.check_stateful(self._host, record, "stop")
         elif message.force:
@@ -339,7 +341,7 @@ class InstanceActor(Actor):
         """Record the end of an instance; an ephemeral one goes away, unless it is to go on."""
         await self._host.guests.closed(self._id)
         await self._host.leases.ended(self._id)
-        if record.ephemeral and not (keep_power or saved):
+        if record.ephemeral and not (keep_power or saved or self._restarting):
             self._tell_all(action, record, caller)
             await self._remove(record)
             self._tell_all("instance-deleted", record, caller)
@@ -355,6 +357,7 @@ class InstanceActor(Actor):
         record = self._ready()
         self._check_running(record)
         clean = self._clean_stop = CleanStop()
+        self._restarting = True
         if message.force:
             clean.impatient.set()
         return Later(self._restart(record, message, clean))
@@ -370,7 +373,7 @@ class InstanceActor(Actor):
             try:
                 await self._start(record, message.caller, action="instance-restarted")
             except ApiError:  # it counts as stopped, or its next move would start it; an ephemeral one keeps its files
-                await self._stopped(replace(record, ephemeral=False), message.caller, "instance-stopped", False)
+                await self._stopped(record, message.caller, "instance-stopped", False)
                 raise
         finally:
             self._stop_is_over(clean)

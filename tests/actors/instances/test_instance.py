@@ -250,3 +250,17 @@ async def test_nothing_is_done_to_an_instance_that_moved_away(machine):
         with pytest.raises(ApiError, match="Instance not found"):
             await ref.ask(message, deadline_s=5)
     assert machine.volume("c1").exists()
+
+
+@pytest.mark.parametrize("then", [None, Stop(force=True), Restart(force=True)])
+async def test_an_ephemeral_one_that_ends_too_late_for_its_restart_keeps_its_files(machine, then):
+    await machine.create(start=True, ephemeral=True)
+    ref, machine.driver.obeys = await actor(machine), False
+    with pytest.raises(ApiError, match="deadline exceeded"):
+        await ref.ask(Restart(timeout_s=1), deadline_s=60)
+    if then is not None:
+        await ref.ask(then, deadline_s=60)
+    if machine.driver.running:
+        machine.driver.die("c1")
+    await until(lambda: not machine.exists("c1") or machine.config("c1")["volatile.last_state.power"] == "STOPPED")
+    assert machine.exists("c1") == (then is None)

@@ -7,7 +7,8 @@ InstanceActor only, one change at a time; must never start or stop anything.
 from __future__ import annotations
 
 import logging
-from collections.abc import Awaitable, Callable, Sequence
+from collections.abc import Awaitable, Callable, Iterator, Sequence
+from contextlib import contextmanager
 from functools import partial
 
 from msgspec.structs import replace
@@ -137,7 +138,8 @@ class Updates:
         """Do what comes after the rows; the machine has got `first`. Return as `settle_disk`. Raises ApiError."""
         problem = await self.settle_disk(after) if grows else ""
         if not grows and _root_size(before) != _root_size(after) and self._has_other_size(before):  # it has that now
-            await self._host.commit(transactions.set_keys(before.id, before.node_id, {DISK_SIZE: None}))
+            with _noting(after):
+                await self._host.commit(transactions.set_keys(before.id, before.node_id, {DISK_SIZE: None}))
         if running:
             self.profiles.took(first)
             if first != after:
@@ -149,8 +151,10 @@ class Updates:
                     ) from error
                 self.profiles.took(after)
             self._host.guests.changed(after)
-            await self._note_nics(after)
-        await self._note_held(after)
+            with _noting(after):
+                await self._note_nics(after)
+        with _noting(after):
+            await self._note_held(after)
         return problem
 
     def _not_raised(self, before: InstanceRecord, after: InstanceRecord) -> InstanceRecord:
@@ -297,6 +301,15 @@ async def check_honoured(host: Host, before: InstanceRecord, after: InstanceReco
             idmaps.map_of(new)
     except BadRequestError as error:
         raise BadRequestError(f"Invalid config: {error}") from None
+
+
+@contextmanager
+def _noting(record: InstanceRecord) -> Iterator[None]:
+    """A change that is saved and true doesn't fail for volatile keys: the next start writes them, at the latest."""
+    try:
+        yield
+    except ApiError as error:
+        _log.warning("instance %s has changed, but not all about that is noted: %s", record.name, error)
 
 
 def _root_size(record: InstanceRecord) -> str:

@@ -432,3 +432,13 @@ async def test_a_restored_disk_counts_as_what_it_got_though_its_copies_go_meanwh
     monkeypatch.setattr("incus_actors.actors.storage.storage.StorageActor._restore", restore)
     await snapshots.restore("default", "c1", "s")
     assert life.get("default", "c1").devices == root(*sizes)
+
+
+async def test_a_change_that_is_saved_is_finished_though_its_notes_are_not(machine, monkeypatch):
+    await machine.create("c1", source=NOTHING, devices=root("9MiB"), config={"limits.processes": "10"}, start=True)
+    await limit(machine, limits__processes="40")
+    monkeypatch.setattr(machine.driver, "apply_limits", given := mock.AsyncMock())
+    with mock.patch("incus_actors.state.transactions.instances.set_keys", side_effect=MemberError("no leader")):
+        change = InstancePatch(config={"limits.processes": "20"}, devices=root("5MiB"))
+        await machine.instances.life.patch("default", "c1", change)
+    assert given.call_args.args[0].config["limits.processes"] == "20"

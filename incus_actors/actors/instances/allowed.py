@@ -10,7 +10,7 @@ import resource
 import time
 from typing import Final
 
-from incus_actors.actors.host import Host
+from incus_actors.actors.host import Host, check_free
 from incus_actors.domain.instance_config import HELD
 from incus_actors.domain.members import MemberState
 from incus_actors.domain.project_limits import larger
@@ -18,7 +18,8 @@ from incus_actors.domain.project_rules import Config, Subject, check_restriction
 from incus_actors.drivers.base import RunStatus
 from incus_actors.errors import BadRequestError, ForbiddenError, MemberError
 from incus_actors.model.caller import Caller
-from incus_actors.model.config_values import number_or
+from incus_actors.model.config_values import is_true, number_or
+from incus_actors.model.phases import Phase
 from incus_actors.state.queries import cluster, instances, projects
 from incus_actors.state.queries.instances import InstanceRecord
 
@@ -59,6 +60,16 @@ def check_allowed(host: Host, record: InstanceRecord, caller: Caller | None = No
         check_subject(record.project, config, subject)
     except MemberError as error:
         raise BadRequestError(str(error)) from None
+
+
+def check_deletable(host: Host, record: InstanceRecord) -> None:
+    """Raise ApiError while an instance is being made, is protected, or runs."""
+    if record.phase is Phase.CREATING:
+        check_free(True, "create")
+    if is_true(record.expanded_config.get("security.protection.delete")):
+        raise BadRequestError("Instance is protected")
+    if host.status(record) not in (RunStatus.STOPPED, RunStatus.ERROR):
+        raise BadRequestError("Instance is running")
 
 
 def waits_for_its_member(host: Host, record: InstanceRecord, *, stopped_for_host: bool) -> bool:

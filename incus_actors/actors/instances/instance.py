@@ -14,8 +14,7 @@ from typing import Any
 from msgspec.structs import replace
 
 from incus_actors.actors.host import STORAGE_PATH, Host, check_free, check_usable, source_of
-from incus_actors.actors.instances import disks, idmaps, nics, stateful
-from incus_actors.actors.instances.allowed import Autorestarts, check_allowed, held_keys, waits_for_its_member
+from incus_actors.actors.instances import allowed, disks, idmaps, nics, stateful
 from incus_actors.actors.instances.clean_stop import CleanStop
 from incus_actors.actors.instances.host_stop import was_asked
 from incus_actors.actors.instances.messages import (
@@ -46,7 +45,6 @@ from incus_actors.domain.instance_config import SAVED, is_true
 from incus_actors.drivers.base import InstanceSpec, RunStatus
 from incus_actors.errors import ApiError, BadRequestError, ConflictError, NotFoundError
 from incus_actors.model.caller import Caller
-from incus_actors.model.phases import Phase
 from incus_actors.state.queries import plans as plan_queries
 from incus_actors.state.queries.instances import InstanceRecord
 from incus_actors.state.transactions import instances as transactions
@@ -65,7 +63,7 @@ class InstanceActor(Actor):
         self._id = instance_id
         self._clean_stop: CleanStop | None = None
         self._updates = Updates(host, lambda: self.context.system, self._follow_when_decided)
-        self._autorestarts = Autorestarts()
+        self._autorestarts = allowed.Autorestarts()
         self._for_host = False  #: it was last stopped because its host goes away
         self._restarting = False  #: also after a restart has failed: it may end for that yet
         self._unrecorded: dict[str, str | None] = {}  #: what it has become, and the rows don't say
@@ -214,7 +212,7 @@ class InstanceActor(Actor):
             return
         if status is RunStatus.RUNNING:
             raise BadRequestError("The instance is already running")
-        check_allowed(self._host, record, caller)
+        allowed.check_allowed(self._host, record, caller)
         with nics.name_taken(self._host, record), disks.giving(self._host, record):
             await self._start_now(record, caller, action)
 
@@ -251,7 +249,7 @@ class InstanceActor(Actor):
             **({SAVED: None} if record.type == "virtual-machine" else {}),
             "volatile.idmap.current": record.config.get("volatile.idmap.next"),
             **nics.running_keys(self._host, record, state.network),
-            **held_keys(self._host, record, starting=True),
+            **allowed.held_keys(self._host, record, starting=True),
         }
         try:
             await self._set_keys(keys, last_used_at=self._host.now())
@@ -264,7 +262,7 @@ class InstanceActor(Actor):
     async def _resume(self) -> None:
         record = self._ready()
         is_due = record.config.get(_POWER) == "RUNNING" and self._host.status(record) is RunStatus.STOPPED
-        if is_due and not waits_for_its_member(self._host, record, stopped_for_host=self._for_host):
+        if is_due and not allowed.waits_for_its_member(self._host, record, stopped_for_host=self._for_host):
             await self._start(record, None)
 
     async def _with_ids(self, record: InstanceRecord) -> InstanceRecord:
@@ -348,7 +346,7 @@ class InstanceActor(Actor):
             return
         if not keep_power:
             keys: dict[str, str | None] = {_POWER: "STOPPED", "volatile.last_state.ready": "false"}
-            keys |= {**nics.running_keys(self._host, record, None), **held_keys(self._host, record)}
+            keys |= {**nics.running_keys(self._host, record, None), **allowed.held_keys(self._host, record)}
             self._record_later(keys)  # if it can't be now
             await self._set_keys({})
         self._tell_all(action, record, caller)
@@ -441,12 +439,7 @@ class InstanceActor(Actor):
 
     async def _delete(self, caller: Caller | None) -> None:
         record = self._host.record(self._id)
-        if record.phase is Phase.CREATING:
-            check_free(True, "create")
-        if is_true(record.expanded_config.get("security.protection.delete")):
-            raise BadRequestError("Instance is protected")
-        if self._host.status(record) not in (RunStatus.STOPPED, RunStatus.ERROR):
-            raise BadRequestError("Instance is running")
+        allowed.check_deletable(self._host, record)
         await check_pool(self._host, self.context.system.ref(STORAGE_PATH), record)
         await self._remove(record)
         self._tell_all("instance-deleted", record, caller)

@@ -175,10 +175,19 @@ class SnapshotPlans:
         held = driver.remembered(self._host.spec(record)) if found.stateful else hold(self._host.status_spec(record))
         async with held:
             await self._ask(CreateSnapshot(volume, found.name))
-            return await self._attached.create(work, found)
+            rows = await self._attached.create(work, found)
+        await self._drop_left_memory(found)
+        return rows
+
+    async def _drop_left_memory(self, found: InstanceSnapshotRow) -> None:
+        """A machine that has ended in the middle of a stateful snapshot has not gone on, which would have removed that."""
+        record = self._host.record(found.instance_id)
+        if found.stateful and not record.stateful and not self._runs(record):
+            await drop_memory(self._host, self._system, record)
 
     async def _undo_make(self, work: Work) -> None:
         await self._attached.undo_create(work)
+        await self._drop_left_memory(self._found(work)[0])
         await self._remove(work)
 
     async def _remove_all(self, work: Work) -> Transaction | None:

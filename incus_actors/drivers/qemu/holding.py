@@ -179,11 +179,10 @@ class Holding(ABC):
         held, running = self._run(spec) / HELD, self._find(spec)
         if not held.exists():
             return
+        if running is not None and (volume := held.read_text()):
+            await self._hypervisor.with_domain(spec.disk_name, memory.end_transfer)
+            await on_pool(memory.forget, Path(volume))  # gigabytes, and a sync
         if running is not None and not running.frozen:
-            volume = held.read_text()
-            if volume:
-                await self._hypervisor.with_domain(spec.disk_name, memory.end_transfer)
-                await on_pool(memory.forget, Path(volume))  # gigabytes, and a sync
             await self._hypervisor.with_domain(spec.disk_name, resume)
             running.socket_wanted.set()
         held.unlink(missing_ok=True)

@@ -52,11 +52,10 @@ class Machine(Holding):
         """It does."""
 
 
-async def test_a_snapshot_with_its_memory_lets_nobody_go_on_whose_disk_is_read(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    spec = InstanceSpec("v1", "default", tmp_path, tmp_path, tmp_path, type="virtual-machine")
-    machine, forgotten = Machine(tmp_path), list[threading.Thread]()
+@pytest.fixture
+def forgotten(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> list[threading.Thread]:
+    """The threads that have removed a saved memory."""
+    forgotten = list[threading.Thread]()
 
     async def save(*_: object) -> None:
         (tmp_path / memory.FILE).touch()
@@ -65,6 +64,25 @@ async def test_a_snapshot_with_its_memory_lets_nobody_go_on_whose_disk_is_read(
     monkeypatch.setattr(memory, "end_transfer", lambda _domain: None)
     monkeypatch.setattr(memory, "forget", lambda _volume: forgotten.append(threading.current_thread()))
     monkeypatch.setattr(vsock, "unplug", lambda _domain: None)
+    return forgotten
+
+
+async def test_one_that_is_frozen_while_its_memory_is_saved_keeps_none(
+    tmp_path: Path, forgotten: list[threading.Thread]
+) -> None:
+    """It ran on with that in its volume, where no project counts it once "size.state" is lowered."""
+    spec = InstanceSpec("v1", "default", tmp_path, tmp_path, tmp_path, type="virtual-machine")
+    machine = Machine(tmp_path)
+    async with machine.remembered(spec):
+        await machine.freeze(spec)
+    assert (machine.state, len(forgotten)) == (3, 1)
+
+
+async def test_a_snapshot_with_its_memory_lets_nobody_go_on_whose_disk_is_read(
+    tmp_path: Path, forgotten: list[threading.Thread]
+) -> None:
+    spec = InstanceSpec("v1", "default", tmp_path, tmp_path, tmp_path, type="virtual-machine")
+    machine = Machine(tmp_path)
     async with machine.still(spec):
         async with machine.remembered(spec):
             assert machine.state == 3

@@ -341,6 +341,23 @@ async def test_one_that_is_killed_at_the_last_moment_keeps_no_memory(machine, ap
     assert not (machine.host.spec(machine.host.record(1)).volume_dir / FILE).exists()
 
 
+@pytest.mark.parametrize("fails", [False, True])
+async def test_nor_does_one_that_is_killed_in_a_snapshot(machine, api, monkeypatch, fails):
+    create, volume = machine.storage.create_snapshot, machine.host.spec(machine.host.record(1)).volume_dir
+    os.truncate(volume / "root.img", 1 << 20)
+
+    async def killed(*given):
+        assert await change(api, action="stop", force=True) == ""
+        if fails:
+            raise DriverError("no room")
+        await create(*given)
+
+    monkeypatch.setattr(machine.storage, "create_snapshot", killed)
+    answer = (await api("POST", f"{ONE}/snapshots", {"name": "s1", "stateful": True}))[1]
+    assert ("no room" in answer["err"]) is fails
+    assert [path.parent.name for path in machine.server.directory.rglob(FILE)] == ([] if fails else ["s1"])
+
+
 async def test_it_goes_on_with_another_members_volume_that_it_only_reads(pair):
     for one in pair:
         qemu = RememberingDriver(DriverInfo("qemu", "9.1", confines=True))

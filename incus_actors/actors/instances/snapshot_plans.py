@@ -33,7 +33,7 @@ from incus_actors.actors.storage.messages import (
     UndoRefresh,
 )
 from incus_actors.actors.storage.plans import added
-from incus_actors.domain.instance_config import SAVED, parse_size
+from incus_actors.domain.instance_config import DISK_SIZE, SAVED, parse_size
 from incus_actors.domain.instances import expand_config, expand_devices, only_removes, root_disk
 from incus_actors.drivers.base import DriverError, KeepsMemory, RunStatus
 from incus_actors.drivers.storage.base import MOMENT
@@ -268,13 +268,18 @@ class SnapshotPlans:
             await drop_memory(self._host, self._system, record)
         if found is None:
             return None
-        devices = await restored_devices(self._host, record, found, parse_size(work.details.get(SIZE, "0")))
+        got = work.details.get(SIZE, "0")
+        devices = await restored_devices(self._host, record, found, parse_size(got))
         again = instance_transactions.restore(record.id, record.node_id, restored_config(record, found), devices)
         # What the volume has now of its memory counts only if that is wanted.
-        goes_on = (
+        keys: dict[str, str | None] = (
             {SAVED: "true", "volatile.last_state.power": "RUNNING"} if work.details.get(STATEFUL) else {SAVED: None}
         )
-        return joined(again, instance_transactions.set_keys(record.id, record.node_id, goes_on))
+        if 0 < parse_size(got) < parse_size(root_disk(expand_devices(record.layers, devices))[1].get("size") or "0"):
+            keys[DISK_SIZE] = (
+                got  # it has got its first copy meanwhile: its start makes it as large as it is said to be
+            )
+        return joined(again, instance_transactions.set_keys(record.id, record.node_id, keys))
 
     async def _go_on(self, work: Work) -> None:
         """Let it run if it did. A start that fails is told, and leaves a stopped instance: nothing is unfinished."""

@@ -108,8 +108,9 @@ class Updates:
         if _root_size(before) != _root_size(after) and not was_noted:
             besides = joined(besides, Transaction(transactions.note_disk_sizes({before.id: _root_size(before)})))
         try:
-            if not grows:
+            if not grows and _root_size(before) != _root_size(after):
                 await self._resize_root(before, after)
+                await check_copies_fit(self._host, before, after)  # again: the first may have been made meanwhile
             await nics.commit_change(
                 self._host,
                 (before, after),
@@ -225,6 +226,7 @@ class Updates:
             volume = self._host.volume_of(record)
             size = parse_size(volume.config.get("size") or "0")
             await self._system().ref(STORAGE_PATH).ask(ResizeVolume(volume, size), deadline_s=60)
+            await check_copies_fit(self._host, record, record)  # as in `_apply`
             await self._host.commit(transactions.set_keys(record.id, record.node_id, {DISK_SIZE: None}))
         except ApiError as error:
             _log.warning("the root disk of instance %s keeps its size: %s", record.name, error)

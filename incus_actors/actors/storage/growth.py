@@ -21,6 +21,7 @@ from incus_actors.drivers.storage.sizes import full_bytes, own_size, too_much
 from incus_actors.drivers.storage.specs import PoolSpec, VolumeSpec
 from incus_actors.errors import UNREADABLE, ApiError, BadRequestError
 from incus_actors.state.queries import instances as queries
+from incus_actors.state.queries import leases
 from incus_actors.state.queries.instances import InstanceRecord
 
 
@@ -39,13 +40,14 @@ def most_bytes(host: Host, record: InstanceRecord, volume: VolumeSpec) -> int:
 
 
 async def size_in_copies(host: Host, record: InstanceRecord) -> int:
-    """Return the size that a root disk keeps for as long as it has generations, 0 if it is free: they hold what it had, and its project counts them by
-    its size. Others keep none that its member hasn't. Raises DriverError."""
+    """Return the size that a root disk keeps for as long as it has generations, here or on other members, 0 if it is free: they hold what it had, and
+    its project counts them by its size. Raises DriverError."""
     volume = host.volume_of(record)
     generations = host.generations(volume.pool)
     if generations is None or limit_of(host, volume) is None:
         return 0
-    kept = of(key_of(record.id, record.created_at), await generations.there(volume.pool))
+    placed = leases.has_copies(host.database(), record.id)  # from before the first one is begun
+    kept = placed or of(key_of(record.id, record.created_at), await generations.there(volume.pool))
     return max(own_size(volume), own_size(as_it_is(host, record, volume))) if kept else 0
 
 

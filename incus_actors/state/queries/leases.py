@@ -84,6 +84,11 @@ def copies(db: Reader) -> list[CopyRow]:
     ]
 
 
+def has_copies(db: Reader, instance_id: int) -> bool:
+    """Return whether any member has, or is to have, a copy of an instance."""
+    return there(db) and db.scalar("SELECT 1 FROM ha_copies WHERE instance_id = ?", (instance_id,)) is not None
+
+
 def followers(db: Reader, instance_id: int) -> frozenset[int]:
     """Return the members that have had a whole copy of an instance, and are to have one."""
     if not there(db):

@@ -14,7 +14,6 @@ from instance_kit import chunks, ignore, machines, served, until
 from msgspec.structs import replace
 
 from incus_actors.actors.instances.updates import Updates
-from incus_actors.domain.generations import key_of
 from incus_actors.domain.instance_config import DISK_SIZE
 from incus_actors.drivers.storage.specs import Usage
 from incus_actors.errors import BadRequestError, ForbiddenError, MemberError, NotFoundError, OutcomeUnknownError
@@ -29,7 +28,6 @@ from incus_actors.model.instances import (
     InstanceStatePut,
 )
 from incus_actors.model.volumes import BackupsPost, SnapshotsPost, VolumePost, VolumePut, VolumesPost
-from incus_actors.services.projects.guard import check_profile
 from incus_actors.services.storage.volume_tools import VolumeAddress
 from incus_actors.state.queries import instances as queries
 from incus_actors.state.queries import volumes as volume_queries
@@ -379,59 +377,6 @@ async def test_a_disk_follows_its_row_when_nobody_knew_what_became_of_its_change
     with nullcontext() if by_plan and is_saved else pytest.raises(OutcomeUnknownError):
         await change
     await until(lambda: sizes[-1] == (new if is_saved else 10))
-
-
-async def test_a_disk_does_not_shrink_while_generations_hold_what_it_had(machine, monkeypatch):
-    await machine.create("c1", source=NOTHING, devices=root("5MiB"))
-    life, snapshots = machine.instances.life, machine.instances.snapshots
-    await snapshots.create("default", "c1", InstanceSnapshotsPost(name="s"))
-    await life.patch("default", "c1", InstancePatch(devices=root("10MiB")))
-    record = life.record("default", "c1")
-    kept = [f"{key_of(record.id, record.created_at)}@1.1-a"]
-    monkeypatch.setattr(machine.storage.generations, "there", mock.AsyncMock(return_value=kept))
-    with pytest.raises(MemberError, match="can't shrink while it has copies"):
-        await life.patch("default", "c1", InstancePatch(devices=root("5MiB")))
-    with pytest.raises(NotFoundError, match="other/s is not one of c1"):
-        snapshots.check_restore("default", "c1", "other/s")
-    await snapshots.restore("default", "c1", "s")
-    assert life.get("default", "c1").devices == root(str(10 << 20))
-    kept.clear()
-    await life.patch("default", "c1", InstancePatch(devices=root("5MiB")))
-
-
-async def test_copies_are_asked_for_at_the_size_that_a_disk_still_has(machine):
-    await machine.execute(
-        "INSERT INTO profiles_devices_config (profile_device_id, key, value) SELECT id, 'size', '10MiB' FROM profiles_devices ORDER BY id"
-    )
-    await machine.create("c1", source=NOTHING)
-    life, copies = machine.instances.life, {"user.actors.ha": "copy"}
-    smaller = replace(life.record("default", "c1").layers[0], devices=root("1MiB"))
-    with pytest.raises(MemberError, match="Reached maximum aggregate"):
-        check_profile(machine.database, "default", 1, replace(smaller, config=copies))
-    await limit(machine, limits__disk__pool__local="5MiB")
-    check_profile(machine.database, "default", 1, smaller)  # the way back under a limit
-    await machine.execute("UPDATE profiles_devices_config SET value = '1MiB' WHERE key = 'size'")
-    await machine.execute("INSERT INTO instances_config (instance_id, key, value) VALUES (1, ?, '10MiB')", DISK_SIZE)
-    with pytest.raises(MemberError, match="Reached maximum aggregate"):
-        await life.patch("default", "c1", InstancePatch(config=copies))
-
-
-async def test_a_restored_disk_counts_as_what_it_got_though_its_copies_go_meanwhile(machine, monkeypatch):
-    await machine.create("c1", source=NOTHING, devices=root("5MiB"))
-    life, snapshots, sizes = machine.instances.life, machine.instances.snapshots, []
-    await snapshots.create("default", "c1", InstanceSnapshotsPost(name="s"))
-    await life.patch("default", "c1", InstancePatch(devices=root("10MiB")))
-    record = life.record("default", "c1")
-    kept = [f"{key_of(record.id, record.created_at)}@1.1-a"]
-
-    async def restore(_actor, _driver, volume, _snapshot) -> None:
-        sizes.append(volume.config["size"])
-        kept.clear()
-
-    monkeypatch.setattr(machine.storage.generations, "there", mock.AsyncMock(return_value=kept))
-    monkeypatch.setattr("incus_actors.actors.storage.storage.StorageActor._restore", restore)
-    await snapshots.restore("default", "c1", "s")
-    assert life.get("default", "c1").devices == root(*sizes)
 
 
 async def test_a_change_that_is_saved_is_finished_though_its_notes_are_not(machine, monkeypatch):

@@ -173,6 +173,9 @@ class LxcDriver:
                 limit_s = STOP_TIMEOUT_DEFAULT_S if timeout_s < 0 else timeout_s
                 await running.halt()
                 await self._wait_ended(running, limit_s, hurry)
+        except StopTimeoutError:
+            await lxc_nics.release(self._helper, running.spec, running.init.pid, undo=True)
+            raise
         finally:
             running.stops -= 1
 

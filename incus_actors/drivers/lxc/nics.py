@@ -333,12 +333,13 @@ async def _give(
         raise
 
 
-async def release(helper: NetworkHelper, spec: InstanceSpec, pid: int) -> None:
-    """Before a container ends: give back interfaces of the host that liblxc would not give back."""
+async def release(helper: NetworkHelper, spec: InstanceSpec, pid: int, *, undo: bool = False) -> None:
+    """Before a container ends: give back interfaces of the host that liblxc would not give back. `undo`: it runs on after all."""
+    hands = _OfContainer(helper, pid)
     for name, nic in noted(spec).items():
         if nic.get("nictype") == "physical" and _PLUGGED in nic:
             try:
-                await helper.call("nic_remove", _request(nic, pid))
+                await (hands.give if undo else hands.take)(name, nic)
             except DriverError as error:
                 log.warning("%s: %s of %s does not come back: %s", spec.name, nic["parent"], name, error)
 

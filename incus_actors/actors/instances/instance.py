@@ -43,7 +43,7 @@ from incus_actors.actors.runtime.actor import Actor, Later
 from incus_actors.consensus.commit import decided
 from incus_actors.domain.instance_config import SAVED, is_true
 from incus_actors.drivers.base import InstanceSpec, RunStatus
-from incus_actors.errors import ApiError, BadRequestError, ConflictError, NotFoundError
+from incus_actors.errors import ApiError, BadRequestError, ConflictError, NotFoundError, UnavailableError
 from incus_actors.model.caller import Caller
 from incus_actors.state.queries import plans as plan_queries
 from incus_actors.state.queries.instances import InstanceRecord
@@ -348,7 +348,11 @@ class InstanceActor(Actor):
             keys: dict[str, str | None] = {_POWER: "STOPPED", "volatile.last_state.ready": "false"}
             keys |= {**nics.running_keys(self._host, record, None), **allowed.held_keys(self._host, record)}
             self._record_later(keys)  # if it can't be now
-            await self._set_keys({})
+            try:
+                await self._set_keys({})
+            except UnavailableError as error:  # no success: whoever took it over now would start it
+                self._tell_all(action, record, caller)
+                raise type(error)(f"The instance has stopped, but that is not recorded yet: {error}") from error
         self._tell_all(action, record, caller)
 
     def _receive_restart(self, message: Restart) -> Later:

@@ -186,8 +186,9 @@ async def test_what_cannot_be_recorded_now_is_soon(machine, monkeypatch):
         await ref.ask(Start(), deadline_s=5)
         assert machine.config("c1")["volatile.last_state.power"] == "RUNNING"
         refusals.append(True)
-        with pytest.raises(UnavailableError, match="no leader"):
+        with pytest.raises(UnavailableError, match="has stopped, but that is not recorded yet: no leader"):
             await ref.ask(stop, deadline_s=5)
+        assert machine.actions[-1] in ("instance-shutdown", "instance-stopped")
         await until(lambda: machine.config("c1").get("volatile.last_state.power") == "STOPPED")
 
 

@@ -19,6 +19,8 @@ from incus_actors.actors.instances.disks import snapshot_ids
 from incus_actors.actors.instances.snapshot_plans import check_idle
 from incus_actors.actors.runtime.system import ActorSystem
 from incus_actors.actors.storage.messages import ActivateVolume
+from incus_actors.domain.instances import is_copied_key
+from incus_actors.domain.project_rules import restricted
 from incus_actors.drivers import templates
 from incus_actors.drivers.base import RunStatus
 from incus_actors.drivers.images.metadata import write_plain
@@ -125,6 +127,9 @@ class InstanceMigrationService:
         """Return a request for an instance that another server sends. Raises what is refused before the operation begins."""
         if queries.location_of(self._host.database(), project, post.name) is not None:
             raise MemberError(f"{RECORD}{UNIQUE}instances.project_id, instances.name")
+        if post.source.refresh and restricted(project_guard.config_of(self._host.database(), project)):
+            # With --refresh the client leaves the source's volatile keys in, which such a project may not set
+            post.config = {key: value for key, value in post.config.items() if is_copied_key(key)}
         return self._creator.check(project, post)
 
     async def take_in(

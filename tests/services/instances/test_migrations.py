@@ -433,3 +433,18 @@ async def test_a_rebuild_from_another_server_ends_with_the_rights_of_who_asked(p
     cases, post = pair[0].instances, RebuildPost(source=InstanceSource(type="image", server="https://theirs"))
     monkeypatch.setattr(cases.rebuilder, "check", AsyncMock())
     assert (await InstanceRequests(cases).rebuild("default", "c1", post, None)).open_to_others
+
+
+async def test_a_tenants_first_refresh_makes_a_copy_with_an_identity_of_its_own(pair):
+    """With `--refresh` the client leaves the source's volatile keys in, and writes them once more at the end."""
+    first, second = pair
+    await restrict(second)
+    source = {**first.config("c1"), "volatile.eth0.host_name": "eth0"}
+    source |= dict.fromkeys(("volatile.uuid", "volatile.uuid.generation"), "a2489580-7f8a-4338-9577-99ed7c6ba6cb")
+    assert await migrate(first, second, posted("c2", refresh=True, **source), limited=True) == (None, None)
+    async with served(second) as api:
+        assert (await api("PUT", "/1.0/instances/c2", {"config": source, "profiles": ["default"]}))[0] == 200
+    new = second.config("c2")
+    assert (new["user.color"], new["volatile.base_image"]) == ("red", source["volatile.base_image"])
+    assert new["volatile.uuid"] != source["volatile.uuid"]
+    assert "volatile.eth0.host_name" not in new

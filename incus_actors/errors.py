@@ -7,12 +7,14 @@ it, `status` is the HTTP status. Users read both texts (`with_remedy`). Must nev
 from __future__ import annotations
 
 import errno
+import re
 from typing import ClassVar
 
 #: What reading a value raises that should never have been written down. Who goes over rows of many objects catches these for
 #: each object, so that one costs itself and nobody else.
 UNREADABLE = (ValueError, TypeError, LookupError, ArithmeticError, AttributeError)
 _OUR_OWN_REFUSALS = ("Invalid configuration key: ", " is not supported by this server", ", which this server hasn't")
+_ERRNO = re.compile(r"\[Errno -?\d+\] ")  #: how Python begins the text of an OSError, which many texts repeat
 
 
 class ApiError(Exception):
@@ -109,8 +111,8 @@ def remedy_of(error: BaseException) -> str:
 
 def with_remedy(error: BaseException) -> str:
     """Return what a user reads of an error: its text, and behind it in brackets what to do."""
-    remedy = remedy_of(error)
-    return f"{error} ({remedy})" if remedy else str(error)
+    text, remedy = _ERRNO.sub("", str(error)), remedy_of(error)
+    return f"{text} ({remedy})" if remedy else text
 
 
 def refused_change(error: BadRequestError) -> MemberError:

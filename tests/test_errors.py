@@ -20,3 +20,10 @@ def test_a_remedy_goes_with_the_text_that_it_is_for(text: str, read: str) -> Non
 
 def test_whatever_meets_a_full_volume_says_what_to_do() -> None:
     assert 'give it a larger "size"' in with_remedy(OSError(errno.EDQUOT, "Disk quota exceeded"))
+
+
+def test_nobody_reads_the_number_of_an_error() -> None:
+    error = MemberError(f"Failed to copy: {OSError(errno.ENOENT, 'No such file or directory', 'a')}")
+    assert with_remedy(error) == "Failed to copy: No such file or directory: 'a'"
+    assert with_remedy(OSError(errno.EDQUOT, "Disk quota exceeded")).startswith("Disk quota exceeded (the volume is")
+    assert with_remedy(OSError(-2, "Name or service not known")) == "Name or service not known"

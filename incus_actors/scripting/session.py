@@ -36,7 +36,7 @@ from incus_actors.client.wire import (
     encode,
     piece,
 )
-from incus_actors.errors import ApiError
+from incus_actors.errors import ApiError, with_remedy
 from incus_actors.model.caller import Caller
 from incus_actors.rest import calls
 from incus_actors.scripting.house import House
@@ -192,7 +192,7 @@ class Session:
             _log.warning(
                 "%s broke off: %s", call.name, failure, exc_info=None if isinstance(failure, ApiError) else failure
             )
-            said = self._house.routes.told_to(self.caller, str(failure))
+            said = self._house.routes.told_to(self.caller, with_remedy(failure))
             await self.send(Data(call.id, end=True, error=f"the answer broke off: {said}"))
         finally:
             running.window.close()

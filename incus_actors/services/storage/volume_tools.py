@@ -232,9 +232,13 @@ class VolumeTools:
 
     @contextmanager
     def replacing(self, row: VolumeRow, how: str) -> Iterator[None]:
-        """Give a volume other files in this block, while no instance has it: what that wrote would be lost. Raises MemberError."""
+        """Give a volume other files in this block, while no instance has it: what that wrote would be lost. Raises ApiError."""
         if self.is_in_use(row):
             raise MemberError(f"Cannot {how} custom volume used by running instances")
+        if queries.is_remembered(self.host.database(), row):  # it would write what it remembers into the new ones
+            raise BadRequestError(
+                f"Cannot {how} custom volume of an instance that has saved state", remedy="start and stop that first"
+            )
         self._check_instances(row, how)
         with among(self.host.replaced_volumes, row.id):
             yield

@@ -10,7 +10,7 @@ from collections.abc import Collection, Container, Mapping
 
 from msgspec import Struct, field
 
-from incus_actors.domain.instance_config import HIDDEN_PREFIX
+from incus_actors.domain.instance_config import HIDDEN_PREFIX, SAVED
 from incus_actors.domain.leases.leases import LOST, LOST_FROM, LOST_IN
 from incus_actors.model.instances import ZERO_TIME
 from incus_actors.model.phases import Phase
@@ -386,3 +386,8 @@ def uses(db: Reader, *, pool: str | None = None) -> Uses:
     ):
         add(row[2], row[5], row[6], DiskUse("profile", row[0], row[1], row[3], None, row[4]))
     return Uses(disks)
+
+
+def is_remembered(db: Reader, row: VolumeRow) -> bool:
+    """Return whether a machine was stopped with its memory while it could write to a volume."""
+    return bool(db.query("SELECT 1 FROM instances_config WHERE key = ? AND instr(value, ?)", (SAVED, row.identity)))

@@ -19,7 +19,7 @@ from incus_actors.drivers.instances import InstanceDrivers
 from incus_actors.drivers.qemu.memory import FILE, KNOWN
 from incus_actors.errors import BadRequestError
 from incus_actors.model.instances import InstanceSource
-from incus_actors.model.volumes import VolumePost, VolumesPost
+from incus_actors.model.volumes import SnapshotsPost, VolumePost, VolumePut, VolumeSource, VolumesPost
 from incus_actors.services.projects.guard import check_profile
 from incus_actors.services.storage.volume_tools import VolumeAddress
 from incus_actors.tasks import spawn
@@ -376,3 +376,30 @@ async def test_it_goes_on_with_another_members_volume_that_it_only_reads(pair):
         assert status == 200, operation
     async with served(pair[1]) as api:
         assert await change(api, action="start", stateful=True) == ""
+
+
+@pytest.mark.parametrize("how", ["restore", "refresh"])
+async def test_a_volume_gets_no_other_contents_while_a_saved_machine_remembers_them(machine, api, how):
+    pool = (await api("GET", ONE))[1]["expanded_devices"]["root"]["pool"]
+    volumes, address = machine.volumes, VolumeAddress(pool, "default", "custom", "a")
+    for name in "ab":
+        await volumes.life.create(
+            pool, "default", VolumesPost(name=name, type="custom", content_type="block", config={"size": "1MiB"})
+        )
+    await volumes.snapshots.create(address, SnapshotsPost(name="s"))
+
+    async def other_contents():
+        if how == "restore":
+            await volumes.life.update(address, VolumePut(restore="s"))
+        else:
+            source = VolumeSource(type="copy", name="b", pool=pool, refresh=True)
+            post = VolumesPost(name="a", type="custom", content_type="block", source=source)
+            await volumes.copies.copy_or_refresh(pool, "default", post, ignore)
+
+    assert (await api("PATCH", ONE, {"devices": {"d": {"type": "disk", "pool": pool, "source": "a"}}}))[0] == 200
+    await change(api, **STOP)
+    with pytest.raises(BadRequestError, match=f"Cannot {how} custom volume of an instance that has saved state"):
+        await other_contents()
+    assert await change(api, action="start", stateful=True) == ""
+    await change(api, action="stop", force=True)
+    await other_contents()

@@ -4,26 +4,20 @@ Owns what becomes of them: their ids are those inside the instance, as tar does 
 its own rights and not the mask's. Executed confined by tar for drivers/images/pack.py; must never change the length of anything.
 """
 
+import os
 import struct
 import subprocess
 import sys
-from collections.abc import Iterator
 from typing import IO
+
+sys.path.insert(0, os.path.dirname(__file__))  # noqa: PTH120
+from pax import records  # type: ignore[import-not-found]
 
 BLOCK = 512
 AT_ONCE = 1 << 18
 ACCESS, DEFAULT = b"SCHILY.xattr.system.posix_acl_access", b"SCHILY.xattr.system.posix_acl_default"
 ENTRY = struct.Struct("<HHI")  #: kind, rights, id; behind four bytes of version
 USER, OWN_GROUP, GROUP = 2, 4, 8
-
-
-def records(data: bytes) -> Iterator[tuple[bytes, int, int]]:
-    """Yield the key of each record of a pax header, and where its value begins and ends."""
-    at = 0
-    while at < len(data):
-        space, equals = data.index(b" ", at), data.index(b"=", at)
-        at += int(data[at:space])
-        yield data[space + 1 : equals], equals + 1, at - 1
 
 
 def unshift(data: bytearray, begin: int, end: int, ids: dict[int, range]) -> int:

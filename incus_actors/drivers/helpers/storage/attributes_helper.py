@@ -11,6 +11,9 @@ import resource
 import sys
 from io import BufferedReader, BufferedWriter
 
+sys.path.insert(0, os.path.dirname(__file__))  # noqa: PTH120
+from pax import records  # type: ignore[import-not-found]
+
 BLOCK = 512
 AT_ONCE = 1 << 18
 _RECORDS_BYTES_MAX = 64 << 20
@@ -62,16 +65,6 @@ def _strip_at(tree: str, path: bytes) -> None:
         os.close(directory)
 
 
-def _records(data: bytes) -> "dict[bytes, bytes]":
-    found, at = {}, 0
-    while at < len(data):
-        space = data.index(b" ", at)
-        at = max(at + int(data[at:space]), space + 1)
-        key, _, value = data[space + 1 : at - 1].partition(b"=")
-        found[key] = value
-    return found
-
-
 def strip_named(tree: str, source: BufferedReader, target: BufferedWriter) -> None:
     """Pass a pax archive on as it is; each directory in it has lost its own before. Raises OSError, ValueError."""
     said: dict[bytes, bytes] = {}  #: of the next entry
@@ -82,7 +75,8 @@ def strip_named(tree: str, source: BufferedReader, target: BufferedWriter) -> No
         target.write(header)
         said, left = {}, length + -length % BLOCK
         if kind == b"x" and 0 < length <= _RECORDS_BYTES_MAX:
-            said = _records(data := source.read(length))
+            data = source.read(length)
+            said = {key: data[begin:end] for key, begin, end in records(data)}
             left -= target.write(data)
         while left > 0 and (piece := source.read(min(left, AT_ONCE))):
             left -= target.write(piece)

@@ -10,6 +10,7 @@ import asyncio
 import errno
 import os
 import re
+from collections.abc import Awaitable, Callable
 from pathlib import Path
 
 from msgspec import Struct
@@ -89,25 +90,28 @@ async def mount(source: str, target: Path, *arguments: str) -> None:
 
 async def unmount(target: Path) -> None:
     """Unmount everything at exactly this place; nothing if nothing is. Raises CommandError if it stays busy."""
-    deadline = asyncio.get_running_loop().time() + _BUSY_S
-    while await on_pool(mounted_at, target) is not None:
-        try:
+
+    async def all_of_them() -> None:
+        while await on_pool(mounted_at, target) is not None:
             await run("umount", "--", str(target))
-        except CommandError:
-            if asyncio.get_running_loop().time() > deadline:
-                raise
-            await asyncio.sleep(0.05)
+
+    await _patiently(all_of_them)
 
 
 async def wipe(device: str) -> None:
     """Remove the signatures from a device. One that was just unmounted is busy until the last process has let go of its file system, as one
     that has copied our mounts meanwhile. Raises CommandError if it stays so."""
+    await _patiently(lambda: run("wipefs", "--all", device), says="busy")
+
+
+async def _patiently(work: Callable[[], Awaitable[object]], says: str = "") -> None:
+    """Try again for a while if a program fails and `says` this. Raises CommandError."""
     deadline = asyncio.get_running_loop().time() + _BUSY_S
     while True:
         try:
-            await run("wipefs", "--all", device)
+            await work()
         except CommandError as error:
-            if "busy" not in error.stderr or asyncio.get_running_loop().time() > deadline:
+            if says not in error.stderr or asyncio.get_running_loop().time() > deadline:
                 raise
             await asyncio.sleep(0.05)
         else:

@@ -27,7 +27,7 @@ from incus_actors.drivers.qemu.domain import free_port, interface, memory_mib, p
 from incus_actors.drivers.qemu.hypervisor import Hypervisor
 from incus_actors.drivers.qemu.layout import layout_of
 from incus_actors.drivers.qemu.monitor import ask
-from incus_actors.drivers.qemu.tree import read, written
+from incus_actors.drivers.qemu.tree import LIVE, devices_of, tree_of, written
 from incus_actors.drivers.qemu.unplug import Still, Unplugging
 from incus_actors.drivers.storage.raw_stream import open_disk
 from incus_actors.errors import BadRequestError
@@ -37,7 +37,6 @@ if TYPE_CHECKING:
 
 _log = logging.getLogger(__name__)
 
-_LIVE: Final = 1  #: VIR_DOMAIN_AFFECT_LIVE
 _SIZE: Final = "size of the machine"  #: no device of a user can have this name: it has spaces
 _HANDED: Final = "incus-actors disk"  #: marks the files that we give QEMU past libvirt
 _INDIFFERENT: Final = ("boot.priority", "initial.", "limits.", "size", "user.")
@@ -106,21 +105,21 @@ async def resize(hypervisor: Hypervisor, spec: InstanceSpec) -> None:
     if was["processors"] != now["processors"]:
         await hypervisor.with_domain(spec.disk_name, lambda domain: _set_processors(domain, spec))
     kib = int(now["memory"]) << 10
-    await hypervisor.with_domain(spec.disk_name, lambda domain: domain.setMemoryFlags(kib, _LIVE))
+    await hypervisor.with_domain(spec.disk_name, lambda domain: domain.setMemoryFlags(kib, LIVE))
     _note(spec, disks, {**now, "began": str(began)})
 
 
 def _set_processors(domain: Any, spec: InstanceSpec) -> None:
     """Raises BadRequestError, libvirt.libvirtError when the machine keeps one."""
     count, pinned = processors(spec.config, 1 << 10)
-    tree = _tree(domain)
+    tree = tree_of(domain)
     if pinned or tree.find("cputune/vcpupin") is not None:
         raise BadRequestError("Pinned processors of a virtual machine can only be changed while it is stopped")
     if count > (most := int(tree.findtext("vcpu", "1"))):
         raise BadRequestError(f"The virtual machine has room for {most} processors until it is started anew")
     if count < layout_of(tree).processors and tree.get("type") != "kvm":  # QEMU goes on using what it has freed then
         raise BadRequestError("Processors can only be taken from an emulated virtual machine while it is stopped")
-    domain.setVcpusFlags(count, _LIVE)
+    domain.setVcpusFlags(count, LIVE)
 
 
 async def plug(hypervisor: Hypervisor, helper: NetworkHelper, spec: InstanceSpec, still: Still) -> None:
@@ -161,7 +160,7 @@ def _is_disk(name: str, disk: Element) -> bool:
 def _missing(domain: Any, noted: Mapping[str, Device]) -> list[str]:
     """Return the names of disks that are noted and that a machine hasn't, as after a plugging that was broken off; QEMU closes what it was handed
     for them."""
-    serials = {disk.findtext("serial") for disk in _tags(domain, "disk")}
+    serials = {disk.findtext("serial") for disk in devices_of(domain, "disk")}
     plugged = (name for name, disk in noted.items() if not is_directory(disk) and disk.get("source") not in DRIVES)
     missing = [name for name in plugged if serial(name) not in serials]
     if missing:
@@ -179,12 +178,12 @@ def close_unused(domain: Any) -> None:
 def _slow(domain: Any, devices: Mapping[str, Device]) -> None:
     """Let disks be as fast as they may be now."""
     wanted = {serial(name): speeds(device) for name, device in devices.items() if device.get("type") == "disk"}
-    for disk in _tags(domain, "disk"):
+    for disk in devices_of(domain, "disk"):
         target, limits = disk.find("target"), wanted.get(disk.findtext("serial", ""))
         if target is not None and limits is not None:
             now = {key: int(disk.findtext(f"iotune/{key}", "0")) for key in limits}
             if now != limits:
-                domain.setBlockIoTune(target.get("dev"), limits, _LIVE)
+                domain.setBlockIoTune(target.get("dev"), limits, LIVE)
 
 
 class _Hands:
@@ -226,17 +225,9 @@ class _Hands:
 
 def _close_taps(domain: Any, is_it: Callable[[Element], bool]) -> None:
     """QEMU would ask one that is gone for packets without a pause."""
-    for alias in (alias for tag in filter(is_it, _tags(domain, "interface")) for alias in tag.iterfind("alias")):
+    for alias in (alias for tag in filter(is_it, devices_of(domain, "interface")) for alias in tag.iterfind("alias")):
         with contextlib.suppress(DriverError):  # it has kept an earlier nic of this name, too
             ask(domain, "netdev_del", {"id": f"host{alias.get('name')}"})
-
-
-def _tree(domain: Any) -> Element:
-    return read(domain.XMLDesc())
-
-
-def _tags(domain: Any, kind: str) -> list[Element]:
-    return list(_tree(domain).iterfind(f"devices/{kind}"))
 
 
 def _names(tree: Element) -> set[str]:
@@ -249,7 +240,7 @@ def _attach(domain: Any, element: Element) -> None:
     source = element.find("source")
     path = None if element.tag != "disk" or source is None else source.get("file") or source.get("dev")
     if source is None or path is None:
-        domain.attachDeviceFlags(written(element), _LIVE)
+        domain.attachDeviceFlags(written(element), LIVE)
         return
     # QEMU may not open files any more: it is given them open. It begins with reading, also where it will write.
     modes = (os.O_RDONLY,) if element.find("readonly") is not None else (os.O_RDWR, os.O_RDONLY)
@@ -282,7 +273,7 @@ def _attach_open(domain: Any, xml: str, files: list[int]) -> None:
     import libvirt_qemu
 
     try:
-        domain.attachDeviceFlags(xml, _LIVE)
+        domain.attachDeviceFlags(xml, LIVE)
     except libvirt.libvirtError as error:
         missed = re.search(r"Could not dup FD for /dev/fdset/(\d+) ", str(error))
         if missed is None:
@@ -291,7 +282,7 @@ def _attach_open(domain: Any, xml: str, files: list[int]) -> None:
         for file in files:
             ask(domain, "add-fd", {**number, "opaque": _HANDED}, file=file)
         try:
-            domain.attachDeviceFlags(xml, _LIVE)
+            domain.attachDeviceFlags(xml, LIVE)
         finally:  # what QEMU uses stays open until the disk goes
             libvirt_qemu.qemuMonitorCommand(domain, json.dumps({"execute": "remove-fd", "arguments": number}), 0)
 
@@ -300,7 +291,7 @@ async def _in(hypervisor: Hypervisor, spec: InstanceSpec, name: str, make: Any) 
     """Plug in what `make(the machine as it is)` returns. Raises DriverError."""
 
     def work(domain: Any) -> None:
-        element = make(_tree(domain))
+        element = make(tree_of(domain))
         _attach(domain, element)
 
     try:

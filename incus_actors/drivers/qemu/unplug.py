@@ -15,7 +15,7 @@ from typing import TYPE_CHECKING, Any, Final
 from incus_actors.drivers.base import DriverError, InstanceSpec
 from incus_actors.drivers.qemu.hypervisor import Hypervisor
 from incus_actors.drivers.qemu.monitor import ask, is_paused
-from incus_actors.drivers.qemu.tree import read, written
+from incus_actors.drivers.qemu.tree import LIVE, devices_of, written
 
 if TYPE_CHECKING:
     from xml.etree.ElementTree import Element
@@ -25,7 +25,6 @@ _log = logging.getLogger(__name__)
 OUT_S: Final = 20.0
 _EJECTED_S: Final = 20.0  #: until libvirt has heard of it
 _LOOK_S: Final = 0.1
-_LIVE: Final = 1  #: VIR_DOMAIN_AFFECT_LIVE
 _ASKED: Final = "already in the process of unplug"  #: not every QEMU asks a guest twice
 _PCI: Final = "address[@type='pci']"
 _EJECT, _SELECT = (
@@ -48,7 +47,7 @@ class Unplugging:
         """Take a device out and wait until it is. Raises DriverError, also if its guest would have to be asked and is frozen."""
 
         def find(domain: Any) -> list[Element]:
-            return list(filter(is_it, read(domain.XMLDesc()).iterfind(f"devices/{kind}")))
+            return list(filter(is_it, devices_of(domain, kind)))
 
         def lets_go(domain: Any) -> bool:
             return not (self._deaf and any(map(_is_card, find(domain)))) and _ask_guest(domain, find)
@@ -91,7 +90,7 @@ def _detach(domain: Any, device: Element) -> None:
     import libvirt
 
     try:
-        domain.detachDeviceFlags(written(device), _LIVE)
+        domain.detachDeviceFlags(written(device), LIVE)
     except libvirt.libvirtError as error:
         if error.get_error_code() != libvirt.VIR_ERR_DEVICE_MISSING and _ASKED not in str(error):
             raise

@@ -8,7 +8,9 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import fcntl
 import os
+import time
 from collections.abc import AsyncGenerator, AsyncIterator, Awaitable, Callable, Mapping, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
@@ -28,6 +30,7 @@ from incus_actors.drivers.storage.pool_threads import listed, on_pool, to_the_en
 
 MAGIC: Final = b"IAnested1"
 LISTS_BYTES_MAX: Final = 8 << 20
+_TURN_S, _HELD_S = 0.1, 0.015
 _DAMAGED: Final = "The list of the subvolumes inside a volume is damaged"
 
 #: By the names of the trees
@@ -68,7 +71,11 @@ async def sent(
             sending = asyncio.get_running_loop().run_in_executor(threads, _send, steps, os.fdopen(writing, "wb", 0))
             try:
                 async with contextlib.aclosing(commands.written_to(ours)) as chunks:
+                    held_s = time.monotonic()
                     async for chunk in chunks:
+                        if len(chunk) < commands.CHUNK_BYTES // 2 and time.monotonic() - held_s > _TURN_S:
+                            await _hold_up(ours)
+                            held_s = time.monotonic()
                         yield chunk
             finally:
                 ours.close()  # else the kernel would wait for who reads no more
@@ -76,6 +83,16 @@ async def sent(
                 error = sending.exception()  # asked for also when nobody has read to the end: then it is no news
             if error is not None:
                 raise DriverError(f"Failed to send {trees[-1][0].name}: {error}") from error
+
+
+async def _hold_up(pipe: BinaryIO) -> None:
+    """Make a sender wait for room who is slower than we are. Until then a kernel that preempts nothing gives his processor to nobody else, not to
+    the guard either; and it works for seconds at a deep tree."""
+    room = fcntl.fcntl(pipe, fcntl.F_GETPIPE_SZ)
+    with contextlib.suppress(OSError):  # more than a page has come meanwhile
+        fcntl.fcntl(pipe, fcntl.F_SETPIPE_SZ, 1)
+        await asyncio.sleep(_HELD_S)
+        fcntl.fcntl(pipe, fcntl.F_SETPIPE_SZ, room)
 
 
 def _plan(nested: Nested, trees: Sequence[tuple[Path, Path | None]]) -> tuple[Lists, list[_Step]]:

@@ -5,7 +5,10 @@ from __future__ import annotations
 import contextlib
 import os
 import struct
+import time
+from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
+from unittest.mock import MagicMock
 
 import pytest
 from drivers_kit import stream
@@ -13,7 +16,7 @@ from drivers_kit import stream
 from incus_actors.drivers.base import DriverError
 from incus_actors.drivers.commands import CommandError
 from incus_actors.drivers.storage.btrfs import calls as kernel
-from incus_actors.drivers.storage.btrfs import tools
+from incus_actors.drivers.storage.btrfs import streams, tools
 from incus_actors.errors import MemberError
 
 from .btrfs_kit import custom, subvolumes
@@ -152,3 +155,21 @@ async def test_a_volume_whose_first_snapshot_never_came_leaves_no_directory(driv
     snapshots.mkdir()
     await driver.delete_volume(volume)
     assert not snapshots.exists()
+
+
+async def test_a_slow_sender_is_made_to_wait_now_and_then(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    """A tenant's snapshot of a deep tree kept a processor for seconds, and the guard that waited for it was ended: the pipe never filled."""
+    written = []
+
+    def send(_path: Path, _before: int, output: int, _shared: object) -> None:
+        os.set_blocking(output, False)
+        with contextlib.suppress(BlockingIOError):
+            while len(written) < 250:  # less than the pipe holds
+                written.append(os.write(output, bytes(4096)))
+                time.sleep(0.005)
+
+    monkeypatch.setattr(kernel, "send", send)
+    monkeypatch.setattr(streams, "_plan", lambda *_: ({}, [streams._Step(tmp_path, None)]))
+    with ThreadPoolExecutor(1) as threads:
+        chunks = [chunk async for chunk in streams.sent(MagicMock(), [(tmp_path, None)], threads)]
+    assert sum(map(len, chunks)) == sum(written) < 250 * 4096

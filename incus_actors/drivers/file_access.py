@@ -27,6 +27,9 @@ from incus_actors.tasks import let_others, spawn
 CHUNK_BYTES = 1 << 18
 NAMES_BYTES_MAX = 4 << 20  #: of one directory: it costs the daemon some 30 times as much memory
 NAMES_AT_ONCE = 10_000  #: sorted in one turn of the event loop; half a million take it for a second
+_BROKE_OFF = (
+    "the connection to the instance's files broke off; what is written to a tmpfs must fit into its limits.memory"
+)
 FileKind = Literal["file", "directory", "symlink"]
 Command = Literal["sftp", "get", "put", "delete"]
 
@@ -67,7 +70,7 @@ class FileHelper:
 
     async def ask(self) -> dict[str, str]:
         """Return its next message. Raises NotFoundError, DriverError with what the kernel says; as `check_open`."""
-        answer = dict(await self._talk.receive() or [("error", "the connection to the instance's files broke off")])
+        answer = dict(await self._talk.receive() or [("error", _BROKE_OFF)])
         if "error" in answer:
             self.check_open()
             if int(answer.get("errno", "0")) in (errno.ENOENT, errno.ENOTDIR):

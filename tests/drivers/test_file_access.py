@@ -10,10 +10,9 @@ import pytest
 from drivers_kit import stream
 from msgspec.structs import replace
 
-from incus_actors.drivers import cgroups, file_access
+from incus_actors.drivers import file_access
 from incus_actors.drivers.base import DriverError
 from incus_actors.drivers.file_access import NewFile, new_fields, path_fields
-from incus_actors.drivers.lxc.config import files_group
 from incus_actors.errors import BadRequestError, NotFoundError
 from incus_actors.tasks import let_others, spawn
 
@@ -115,20 +114,42 @@ async def test_device_nodes_stay_shut(lxc_machine):
             await read(lxc_machine, spec, "/root/zero")
 
 
-async def test_what_is_pushed_into_memory_has_the_limit_of_the_instance(lxc_machine):
-    """A tenant filled the host's memory through a tmpfs of his container: it was charged to nobody."""
-    spec = replace(await lxc_machine.create("f6", limits_memory="32MiB"), restricted=True)
-    await lxc_machine.driver.start(spec)
-    assert (await lxc_machine.run(spec, "sh", "-c", "mkdir /m && mount -t tmpfs none /m"))[0] == 0
-    await write(lxc_machine, spec, bytes(20 << 20), path="/m/one")
-    layout, group = lxc_machine.driver._host.layout, files_group(lxc_machine.driver._host.parent, spec)
-    used = cgroups.counters(layout, group)
-    assert used.memory_limit_bytes == 32 << 20
-    assert used.memory_usage_bytes >= 20 << 20
-    await lxc_machine.driver.apply_limits(replace(spec, config={**spec.config, "limits.memory": "64MiB"}))
-    await write(lxc_machine, spec, bytes(20 << 20), path="/m/two")
-    await lxc_machine.driver.stop(spec, force=True)
-    assert not layout.directory("memory", group).exists()
+async def test_what_is_pushed_into_memory_counts_as_the_instances_own(lxc_machine):
+    """A tenant filled the host's memory through a tmpfs of his container: it was charged to nobody, later to a second limit that no state showed."""
+    driver, spec = lxc_machine.driver, replace(await lxc_machine.create("f6", limits_memory="32MiB"), restricted=True)
+    await driver.start(spec)
+    filling = "mkdir /m && mount -t tmpfs none /m && dd if=/dev/zero of=/m/own bs=1M count=12"
+    assert (await lxc_machine.run(spec, "sh", "-c", filling))[0] == 0
+    await write(lxc_machine, spec, bytes(8 << 20), path="/m/one")
+    before = await driver.state(spec)
+    assert before.memory_usage_bytes >= 20 << 20
+    with pytest.raises(DriverError, match=r"limits\.memory"):
+        await write(lxc_machine, spec, bytes(16 << 20), path="/m/two")
+    await driver.apply_limits(replace(spec, config={**spec.config, "limits.memory": "64MiB"}))
+    await write(lxc_machine, spec, bytes(16 << 20), path="/m/two")
+    await write(lxc_machine, spec, bytes(80 << 20), path="/root/on-disk")
+    assert (await driver.state(spec)).init_pid == before.init_pid
+    await driver.freeze(spec)
+    await write(lxc_machine, spec, b"paused", path="/m/three")
+    await driver.unfreeze(spec)
+    session = await driver.files(spec, "sftp")
+    await session.ask()
+    await driver.stop(spec, force=True)
+    assert not driver._host.groups()
+
+
+async def test_a_reboot_does_not_wait_for_who_writes_files(lxc_machine):
+    driver, spec = lxc_machine.driver, replace(await lxc_machine.create("f7", limits_memory="32MiB"), restricted=True)
+    await driver.start(spec)
+    first = (await driver.state(spec)).init_pid
+    session = await driver.files(spec, "sftp")
+    await session.ask()
+    await lxc_machine.run(spec, "reboot", "-f")
+    assert await session.reader.read() == b""
+    async with asyncio.timeout(30):
+        while (await driver.state(spec)).init_pid in (0, first):
+            await asyncio.sleep(0.02)
+    await write(lxc_machine, spec, b"again", path="/root/file")
 
 
 async def test_a_session_ends_with_the_instance(machine):

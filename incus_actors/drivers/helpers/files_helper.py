@@ -137,6 +137,8 @@ def enter(fields: list[tuple[str, str]]) -> None:
     time.gmtime(0)  # reads the time zone: not that of the instance
     "".encode("ascii"), b"".decode("latin-1")
     if "group" in one:
+        with open("/proc/self/oom_score_adj", "w") as file:
+            file.write("1000")  # a file that doesn't fit ends us, and none of the instance's programs
         with open(one["group"], "wb", 0) as group:
             group.write(b"0")
     import_nothing()

@@ -40,7 +40,7 @@ async def open_files(
         except OSError as error:
             raise BadRequestError("The instance is stopping") from error
         given = [*owner_fields(own_users=own_users), *fields]
-        if group := host.files_memory(spec):
+        if group := host.writers_memory(running, spec) if command in ("put", "sftp") else host.files_memory(spec):
             given.append(("group", str(group)))
         return await helpers.begin(spec.instance_dir, command, given, pidfd=running.init_pidfd)
     mapped = () if spec.privileged else (spec.idmap or idmap.default_idmap())

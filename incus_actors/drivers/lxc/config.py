@@ -100,7 +100,7 @@ def lease_group(parent: str, disk_name: str) -> str:
 
 
 def files_group(parent: str, spec: InstanceSpec) -> str:
-    """Return the control group of the helpers at its files. Not the instance's own: that may be frozen, and ends with its init."""
+    """Return the control group of the helpers that read its files or attend its commands. Not the instance's own: that may be frozen, and ends with its init."""
     return f"{parent}/f-{spec.disk_name}"
 
 

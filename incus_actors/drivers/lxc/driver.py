@@ -420,6 +420,7 @@ class LxcDriver:
     async def _reboot(self, running: RunningContainer) -> None:
         spec = running.spec
         try:
+            await self._files.end(spec.instance_dir)  # they are among its old mounts, and in its old group
             again = await self._start(spec)
             again.on_exit = running.on_exit
         except ApiError as error:

@@ -26,6 +26,7 @@ from incus_actors.drivers.commands import program, run
 from incus_actors.drivers.lxc.guard_process import run_directory
 from incus_actors.drivers.lxc.project_groups import ProjectGroups
 from incus_actors.drivers.rootfs import RootfsOwners
+from incus_actors.errors import BadRequestError
 
 with lazy.imports():
     from incus_actors.drivers import measured
@@ -50,6 +51,7 @@ _KILL_S = 30.0
 _STUBBORN_S = 0.5  #: who is still there after this may have frozen a part of himself
 _THAW = 'cat >/dev/null; printf %s "$1" >"$2"'
 _MODULE = re.compile(r"[A-Za-z0-9_][A-Za-z0-9_-]{0,62}")
+_WRITERS = ".incus-files"
 _LOCKS = Path("/run/lxc/lock")
 
 log = logging.getLogger(__name__)
@@ -257,8 +259,8 @@ class LxcHost:
         lxc_nodes.note(spec, new)
 
     def files_memory(self, spec: InstanceSpec) -> Path | None:
-        """Return the file by which a helper at a container's files, or of a command, enters a group that has as much memory as the container: what it writes
-        into a tmpfs or a pipe there is charged to the writer. None if that isn't in a restricted project, or has no limit. Raises DriverError."""
+        """Return the file by which a helper that must outlast a container enters a group beside it, with as much memory: what it writes into a pipe there
+        is charged to the writer. None if that isn't in a restricted project, or has no limit. Raises DriverError."""
         if not spec.restricted:
             return None
         group = self._files_group(spec)
@@ -270,6 +272,20 @@ class LxcHost:
             directory.mkdir(exist_ok=True)
             if not cgroups.counters(self.layout, group).memory_limit_bytes:  # it is new
                 (directory / cgroups.memory_limit_file(self.layout)).write_text(str(limit))
+        except OSError as error:
+            raise DriverError(f"The memory for the files of {spec.name} can't be limited: {error}") from error
+        return directory / "cgroup.procs"
+
+    def writers_memory(self, running: RunningContainer, spec: InstanceSpec) -> Path | None:
+        """Return the same for a helper that writes files, but of a group within the container's: what it puts into a tmpfs there counts as that one's own.
+        In version 2 it would stand still in a paused container, and stays beside it. Raises DriverError."""
+        directory = self.layout.directory("memory", f"{running.group}/{_WRITERS}")
+        if not spec.restricted or directory is None or (not self.layout.v1 and self.is_paused(running)):
+            return self.files_memory(spec)
+        try:
+            directory.mkdir(exist_ok=True)
+        except FileNotFoundError as error:
+            raise BadRequestError("The instance is stopping") from error
         except OSError as error:
             raise DriverError(f"The memory for the files of {spec.name} can't be limited: {error}") from error
         return directory / "cgroup.procs"

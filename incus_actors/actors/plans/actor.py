@@ -259,9 +259,11 @@ class PlansActor(Actor):
         except _LostError:
             if not run.ending:  # else the proposal whose answer was lost has taken place
                 raise run.failure or ConflictError("The object was removed meanwhile") from None
-        except ApiError:
+        except ApiError as error:
             if queries.by_id(self._host.database(), plan.id) is not None:
                 self._rest(run)
+                if run.at.step >= kind.route.final and not error.remedy:
+                    error.remedy = "this has begun and can't be taken back: it is tried again until it is done"
             raise
         finally:
             del self._running[plan.claim]

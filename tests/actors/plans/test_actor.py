@@ -389,6 +389,17 @@ async def test_nor_does_one_that_pauses(mortal, monkeypatch):
         await until(lambda: not mortal.rows())
 
 
+async def test_who_hears_of_a_failure_that_cannot_be_undone_hears_that_it_goes_on(mortal):
+    async def fails(_work: object) -> None:
+        raise MemberError("It is being read")
+
+    async with mortal.life(Kind("instance.stuck", (Step("files", fails, final=True),))) as plans:
+        await mortal.propose(insertion("c1"))
+        with pytest.raises(MemberError, match="being read") as failure:
+            await plans.carry_out("instance.stuck", 1, Transaction(()))
+        assert "tried again" in failure.value.remedy
+
+
 async def test_who_is_cancelled_goes_on_only_when_all_is_undone(mortal):
     async def slowly(_work):
         await asyncio.sleep(0.02)

@@ -22,6 +22,7 @@ TAR, RAW = "tar", "raw"  #: formats of streams that every driver understands: of
 CHANGES = "changes"  #: said by a receiver that takes, as TAR, what has changed since the pass before
 #: Begins the names of items that only prepare the next one, and of moments that a pool keeps for that
 ROUND = "moving:"
+READERS_S = 60.0  #: so long a removal waits for those who read what is to go
 MOMENT = "refreshing.moment"  #: a name that every pool can have: the snapshot to which a volume goes back whose refresh has failed
 #: Only received: for each item the tar of a whole backup, of which it takes its part; of a virtual machine after its disk (RAW)
 BACKUP = "backup"

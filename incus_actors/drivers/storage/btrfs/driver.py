@@ -18,7 +18,7 @@ from incus_actors import lazy
 from incus_actors.drivers import commands
 from incus_actors.drivers.base import Availability, DriverError, DriverInfo
 from incus_actors.drivers.storage import mounts, trees
-from incus_actors.drivers.storage.base import RAW, TAR
+from incus_actors.drivers.storage.base import RAW, READERS_S, TAR
 from incus_actors.drivers.storage.btrfs import calls as kernel
 from incus_actors.drivers.storage.btrfs import tools
 from incus_actors.drivers.storage.btrfs.calls import in_thread
@@ -64,7 +64,8 @@ class BtrfsStorage(BtrfsPools):
         self.generations: Generations | None = self._generations
         self._freeing = Freeing()
         self._nested: dict[Path, Nested] = {}
-        self._readers, self._going = Counter[int](), Counter[int]()  #: of snapshots, whatever their names are by now
+        self._read: dict[asyncio.Event, int] = {}  #: the end of a reader → his snapshot, whatever its name is by now
+        self._going = Counter[int]()
         self.is_restricted: Callable[[str], bool] = lambda _project: False  #: see Nests
 
     def nested(self, path: Path) -> Nested:
@@ -182,14 +183,18 @@ class BtrfsStorage(BtrfsPools):
         return await self._freeing.is_within(self.pool_path(pool), project, most_bytes)
 
     async def delete_snapshot(self, volume: VolumeSpec, snapshot: str) -> None:
-        """Remove a snapshot, or leave it under its name: one that is still being sent can't go yet, and whoever tries again finds it by that.
+        """Remove a snapshot after its readers. If they take too long it stays under its name: whoever tries again finds it by that.
         Idempotent. Raises DriverError."""
         path, number = self.snapshot_path(volume, snapshot), 0
         with contextlib.suppress(FileNotFoundError):
             number = await on_pool(_number_of, path)
-        if self._readers[number]:
-            raise DriverError(f'Snapshot "{snapshot}" is being read: it goes when that has ended')
         with among(self._going, number):
+            try:
+                async with asyncio.timeout(READERS_S):
+                    for over in [event for event, read in self._read.items() if read == number]:
+                        await over.wait()
+            except TimeoutError:
+                raise DriverError(f'Snapshot "{snapshot}" is being read: it goes when that has ended') from None
             await self.drop_tree(path)
         with contextlib.suppress(OSError):
             await on_pool(path.parent.rmdir)  # only the last one succeeds
@@ -252,18 +257,26 @@ class BtrfsStorage(BtrfsPools):
         """Give a snapshot: the one that is named, or one of this moment. The subvolumes inside are put into one that is made for that."""
         async with super().readable(volume, snapshot) as path, contextlib.AsyncExitStack() as made:
             if snapshot:  # what is left of a deleted one is all to tar and rsync
-                made.enter_context(among(self._readers, await self._staying(path)))
+                await made.enter_async_context(self._staying(path))
             kept = path if snapshot else await made.enter_async_context(self._moment(volume, path))
             if await in_thread(self.nested(path).has_any, kept):
                 kept = await made.enter_async_context(self._moment(volume, kept, whole=True))
             yield kept
 
-    async def _staying(self, snapshot: Path) -> int:
-        """Return the number of a snapshot. Raises DriverError if it is gone, or about to be."""
+    @contextlib.asynccontextmanager
+    async def _staying(self, snapshot: Path) -> AsyncIterator[None]:
+        """Keep a snapshot from being deleted. Raises DriverError if it is gone, or about to be."""
+        number, over = None, asyncio.Event()
         with contextlib.suppress(FileNotFoundError):
-            if (number := await on_pool(_number_of, snapshot)) not in self._going:
-                return number
-        raise DriverError(f'Snapshot "{snapshot.name}" has been deleted')
+            number = await on_pool(_number_of, snapshot)
+        if number is None or number in self._going:
+            raise DriverError(f'Snapshot "{snapshot.name}" has been deleted')
+        self._read[over] = number
+        try:
+            yield
+        finally:
+            del self._read[over]
+            over.set()
 
     @contextlib.asynccontextmanager
     async def _moment(self, volume: VolumeSpec, path: Path, *, whole: bool = False) -> AsyncIterator[Path]:
@@ -287,7 +300,9 @@ class BtrfsStorage(BtrfsPools):
                     yield chunk
             return
         kept = super().readable(volume, snapshot) if snapshot else self._moment(volume, self.volume_path(volume))
-        async with kept as path:
+        async with kept as path, contextlib.AsyncExitStack() as staying:
+            for name in filter(None, (snapshot, parent)):  # the kernel would refuse to delete them
+                await staying.enter_async_context(self._staying(self.snapshot_path(volume, name)))
             before = self.snapshot_path(volume, parent) if parent else None
             async with contextlib.aclosing(streams.sent(self.nested(path), [(path, before)], _senders)) as chunks:
                 async for chunk in chunks:

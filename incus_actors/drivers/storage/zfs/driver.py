@@ -21,7 +21,7 @@ from incus_actors.drivers.base import DriverError, Progress
 from incus_actors.drivers.commands import CommandError, run
 from incus_actors.drivers.images.base import ImageFiles
 from incus_actors.drivers.images.unpack import unpack
-from incus_actors.drivers.storage.base import DISK_FILE, RAW, ROUND, TAR
+from incus_actors.drivers.storage.base import DISK_FILE, RAW, READERS_S, ROUND, TAR
 from incus_actors.drivers.storage.generations import Generations
 from incus_actors.drivers.storage.path_storage import tar_of
 from incus_actors.drivers.storage.pool_threads import on_pool, to_the_end
@@ -40,7 +40,6 @@ with lazy.imports():
 _SNAPSHOT = "snapshot-"
 _CLONED = "readonly"  #: the snapshot of an image that instances are cloned from
 _SETTLING_BYTES = 256 << 10  #: by so much ZFS may correct what it says a volume uses
-READERS_S = 60.0  #: so long a removal waits for those who read what is to go
 
 
 class ZfsStorage(ZfsPools):

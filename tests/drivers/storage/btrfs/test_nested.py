@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import asyncio
+import contextlib
 import os
 import threading
 from pathlib import Path
@@ -23,6 +25,7 @@ from incus_actors.drivers.storage.dir import DirStorage
 from incus_actors.drivers.storage.generations import Subject
 from incus_actors.drivers.storage.specs import PoolSpec, VolumeSpec
 from incus_actors.drivers.storage.tar_changes import changes_of
+from incus_actors.tasks import spawn
 
 from .btrfs_kit import custom, run, subvolumes
 
@@ -279,13 +282,22 @@ async def test_a_dir_pool_on_btrfs_copies_and_removes_them(driver: BtrfsStorage,
     assert not (source / "lib").exists()
 
 
-async def test_a_snapshot_stays_while_it_is_read(driver, pool):
-    """tar and rsync ended well with what they had until it went."""
-    await driver.create_volume(plain := custom(pool, "plain"))
+@pytest.mark.parametrize("sent", [False, True])
+async def test_a_snapshot_stays_while_it_is_read(driver, pool, monkeypatch, sent):
+    """tar and rsync ended well with what they had until it went; later its instance's deletion failed, half done, beside any backup."""
+    (await driver.create_volume(plain := custom(pool, "plain")) / "f").write_bytes(os.urandom(4 << 20))
     await driver.create_snapshot(plain, "s")
-    async with driver.readable(plain, "s"):
+    async with contextlib.AsyncExitStack() as reading:
+        if sent:
+            await anext(await reading.enter_async_context(contextlib.aclosing(driver.send(plain, "s", "btrfs"))))
+        else:
+            await reading.enter_async_context(driver.readable(plain, "s"))
         await driver.rename_snapshot(plain, "s", "t")
-        with pytest.raises(DriverError, match="being read"):
-            await driver.delete_snapshot(plain, "t")
-    await driver.delete_snapshot(plain, "t")
-    assert await driver.snapshots(plain) == []
+        with monkeypatch.context() as impatient:
+            impatient.setattr("incus_actors.drivers.storage.btrfs.driver.READERS_S", 0)
+            with pytest.raises(DriverError, match="being read"):
+                await driver.delete_snapshot(plain, "t")
+        deleting = spawn(driver.delete_volume(plain), name="beside a reader")
+        assert not (await asyncio.wait([deleting], timeout=0.2))[0]
+    await deleting
+    assert not driver.has_volume(plain)

@@ -30,7 +30,8 @@ from incus_actors.drivers.storage.pool_threads import listed, on_pool, to_the_en
 
 MAGIC: Final = b"IAnested1"
 LISTS_BYTES_MAX: Final = 8 << 20
-_TURN_S, _HELD_S = 0.1, 0.015
+_TURN_S, _HELD_S = 0.05, 0.01
+_SLOW_BYTES_S, _SLOW_ROOM_BYTES = 3 << 20, 128 << 10  #: a deep tree comes at 1 MiB/s; that room lets 8 through
 _DAMAGED: Final = "The list of the subvolumes inside a volume is damaged"
 
 #: By the names of the trees
@@ -70,12 +71,8 @@ async def sent(
         with os.fdopen(reading, "rb", 0) as ours:
             sending = asyncio.get_running_loop().run_in_executor(threads, _send, steps, os.fdopen(writing, "wb", 0))
             try:
-                async with contextlib.aclosing(commands.written_to(ours)) as chunks:
-                    held_s = time.monotonic()
+                async with contextlib.aclosing(_in_turns(ours)) as chunks:
                     async for chunk in chunks:
-                        if len(chunk) < commands.CHUNK_BYTES // 2 and time.monotonic() - held_s > _TURN_S:
-                            await _hold_up(ours)
-                            held_s = time.monotonic()
                         yield chunk
             finally:
                 ours.close()  # else the kernel would wait for who reads no more
@@ -85,14 +82,25 @@ async def sent(
                 raise DriverError(f"Failed to send {trees[-1][0].name}: {error}") from error
 
 
-async def _hold_up(pipe: BinaryIO) -> None:
-    """Make a sender wait for room who is slower than we are. Until then a kernel that preempts nothing gives his processor to nobody else, not to
-    the guard either; and it works for seconds at a deep tree."""
-    room = fcntl.fcntl(pipe, fcntl.F_GETPIPE_SZ)
-    with contextlib.suppress(OSError):  # more than a page has come meanwhile
-        fcntl.fcntl(pipe, fcntl.F_SETPIPE_SZ, 1)
-        await asyncio.sleep(_HELD_S)
-        fcntl.fcntl(pipe, fcntl.F_SETPIPE_SZ, room)
+async def _in_turns(pipe: BinaryIO) -> AsyncGenerator[bytes, None]:
+    """Yield what comes out of a pipe, and make a slow sender wait for room now and then. Until he does, a kernel that preempts nothing gives his
+    processor to nobody else, not to the guard either; and it works for seconds at a deep tree."""
+    room, began_s, moved = fcntl.fcntl(pipe, fcntl.F_GETPIPE_SZ), time.monotonic(), 0
+
+    def resize(size: int) -> None:
+        with contextlib.suppress(OSError):  # it holds more than that: the next turn tries again
+            fcntl.fcntl(pipe, fcntl.F_SETPIPE_SZ, size)
+
+    async with contextlib.aclosing(commands.written_to(pipe)) as chunks:
+        async for chunk in chunks:
+            moved += len(chunk)
+            if (took_s := time.monotonic() - began_s) > _TURN_S:
+                if slow := moved < _SLOW_BYTES_S * took_s:
+                    resize(1)
+                    await asyncio.sleep(_HELD_S)
+                resize(_SLOW_ROOM_BYTES if slow else room)  # we may be the ones who wait for his processor
+                began_s, moved = time.monotonic(), 0
+            yield chunk
 
 
 def _plan(nested: Nested, trees: Sequence[tuple[Path, Path | None]]) -> tuple[Lists, list[_Step]]:

@@ -323,7 +323,7 @@ class Web(Struct, frozen=True):
         return is_public(address) and str(address) not in self.members() and not _is_local(address)
 
 
-_REFUSED = "Certificate is restricted: images can be fetched from servers with public addresses only"
+_REFUSED = "Certificate is restricted: other servers are reached at public addresses only"
 
 
 async def _unpacked(response: aiohttp.ClientResponse) -> AsyncIterator[bytes]:

@@ -250,6 +250,11 @@ def destroy(path: Path) -> None:
         os.close(parent)
 
 
+def processor() -> int:
+    """Return the number of the one on which this thread runs."""
+    return int(_libc.sched_getcpu())
+
+
 @cache
 def _sends_compressed() -> bool:
     """Whether the kernel can send compressed files as they are (Linux 6.0): written out, they would take many times what a quota has counted."""

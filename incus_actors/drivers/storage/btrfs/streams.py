@@ -10,8 +10,8 @@ import asyncio
 import contextlib
 import fcntl
 import os
-import time
-from collections.abc import AsyncGenerator, AsyncIterator, Awaitable, Callable, Mapping, Sequence
+import subprocess
+from collections.abc import AsyncGenerator, AsyncIterator, Awaitable, Callable, Iterator, Mapping, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 from typing import Annotated, BinaryIO, Final, TypeAlias
@@ -30,8 +30,7 @@ from incus_actors.drivers.storage.pool_threads import listed, on_pool, to_the_en
 
 MAGIC: Final = b"IAnested1"
 LISTS_BYTES_MAX: Final = 8 << 20
-_TURN_S, _HELD_S = 0.05, 0.01
-_SLOW_BYTES_S, _SLOW_ROOM_BYTES = 3 << 20, 128 << 10  #: a deep tree comes at 1 MiB/s; that room lets 8 through
+_TURN_BYTES: Final = 16 << 10
 _DAMAGED: Final = "The list of the subvolumes inside a volume is damaged"
 
 #: By the names of the trees
@@ -71,7 +70,7 @@ async def sent(
         with os.fdopen(reading, "rb", 0) as ours:
             sending = asyncio.get_running_loop().run_in_executor(threads, _send, steps, os.fdopen(writing, "wb", 0))
             try:
-                async with contextlib.aclosing(_in_turns(ours)) as chunks:
+                async with contextlib.aclosing(commands.written_to(ours)) as chunks:
                     async for chunk in chunks:
                         yield chunk
             finally:
@@ -80,27 +79,6 @@ async def sent(
                 error = sending.exception()  # asked for also when nobody has read to the end: then it is no news
             if error is not None:
                 raise DriverError(f"Failed to send {trees[-1][0].name}: {error}") from error
-
-
-async def _in_turns(pipe: BinaryIO) -> AsyncGenerator[bytes, None]:
-    """Yield what comes out of a pipe, and make a slow sender wait for room now and then. Until he does, a kernel that preempts nothing gives his
-    processor to nobody else, not to the guard either; and it works for seconds at a deep tree."""
-    room, began_s, moved = fcntl.fcntl(pipe, fcntl.F_GETPIPE_SZ), time.monotonic(), 0
-
-    def resize(size: int) -> None:
-        with contextlib.suppress(OSError):  # it holds more than that: the next turn tries again
-            fcntl.fcntl(pipe, fcntl.F_SETPIPE_SZ, size)
-
-    async with contextlib.aclosing(commands.written_to(pipe)) as chunks:
-        async for chunk in chunks:
-            moved += len(chunk)
-            if (took_s := time.monotonic() - began_s) > _TURN_S:
-                if slow := moved < _SLOW_BYTES_S * took_s:
-                    resize(1)
-                    await asyncio.sleep(_HELD_S)
-                resize(_SLOW_ROOM_BYTES if slow else room)  # we may be the ones who wait for his processor
-                began_s, moved = time.monotonic(), 0
-            yield chunk
 
 
 def _plan(nested: Nested, trees: Sequence[tuple[Path, Path | None]]) -> tuple[Lists, list[_Step]]:
@@ -136,10 +114,31 @@ def _plan(nested: Nested, trees: Sequence[tuple[Path, Path | None]]) -> tuple[Li
 
 
 def _send(steps: Sequence[_Step], output: BinaryIO) -> None:
-    with output:
+    with output, _in_turns(output) as pipe:
         for step in steps:
             before = 0 if step.before is None else kernel.about(step.before).id
-            kernel.send(step.path, before, output.fileno(), step.shared)
+            kernel.send(step.path, before, pipe, step.shared)
+
+
+@contextlib.contextmanager
+def _in_turns(output: BinaryIO) -> Iterator[int]:
+    """Give this thread a way to `output` on which it must wait after each _TURN_BYTES: who passes them on has no other processor than it has.
+
+    Until a sender waits, a kernel that preempts nothing gives his processor to nobody else, not to the guard either; and at a deep tree it
+    works for half a minute. Raises OSError.
+    """
+    allowed = os.sched_getaffinity(0)
+    os.sched_setaffinity(0, {kernel.processor()})
+    try:
+        cat = commands.program(("cat",))
+        with subprocess.Popen(cat, stdin=subprocess.PIPE, stdout=output, cwd="/", start_new_session=True) as relay:
+            assert relay.stdin is not None
+            fcntl.fcntl(relay.stdin, fcntl.F_SETPIPE_SZ, _TURN_BYTES)
+            yield relay.stdin.fileno()
+    finally:
+        os.sched_setaffinity(0, allowed)
+    if relay.returncode:
+        raise BrokenPipeError("its end was not passed on")
 
 
 # --- receiving ----------------------------------------------------------------------------------------------

@@ -4,11 +4,9 @@ from __future__ import annotations
 
 import contextlib
 import os
+import resource
 import struct
-import time
-from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
-from unittest.mock import MagicMock
 
 import pytest
 from drivers_kit import stream
@@ -16,7 +14,7 @@ from drivers_kit import stream
 from incus_actors.drivers.base import DriverError
 from incus_actors.drivers.commands import CommandError
 from incus_actors.drivers.storage.btrfs import calls as kernel
-from incus_actors.drivers.storage.btrfs import streams, tools
+from incus_actors.drivers.storage.btrfs import tools
 from incus_actors.errors import MemberError
 
 from .btrfs_kit import custom, subvolumes
@@ -157,19 +155,18 @@ async def test_a_volume_whose_first_snapshot_never_came_leaves_no_directory(driv
     assert not snapshots.exists()
 
 
-async def test_a_slow_sender_is_made_to_wait_now_and_then(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    """A tenant's snapshot of a deep tree kept a processor for seconds, and the guard that waited for it was ended: the pipe never filled."""
-    written = []
+async def test_who_sends_a_deep_tree_gives_way_again_and_again(driver, pool, monkeypatch):
+    """A tenant's copy of one kept a processor for seconds, and the guard that waited for it was ended: the pipe never filled."""
+    place = await driver.create_volume(volume := custom(pool, "deep"))
+    place.joinpath(*["d" * 30] * 100).mkdir(parents=True)
+    send, turns = kernel.send, []
 
-    def send(_path: Path, _before: int, output: int, _shared: object) -> None:
-        os.set_blocking(output, False)
-        with contextlib.suppress(BlockingIOError):
-            while len(written) < 250:  # less than the pipe holds
-                written.append(os.write(output, bytes(4096)))
-                time.sleep(0.005)
+    def counted(*given):
+        before = resource.getrusage(resource.RUSAGE_THREAD)
+        send(*given)
+        after = resource.getrusage(resource.RUSAGE_THREAD)
+        turns.append(after.ru_nvcsw + after.ru_nivcsw - before.ru_nvcsw - before.ru_nivcsw)
 
-    monkeypatch.setattr(kernel, "send", send)
-    monkeypatch.setattr(streams, "_plan", lambda *_: ({}, [streams._Step(tmp_path, None)]))
-    with ThreadPoolExecutor(1) as threads:
-        chunks = [chunk async for chunk in streams.sent(MagicMock(), [(tmp_path, None)], threads)]
-    assert sum(map(len, chunks)) == sum(written) < 250 * 4096
+    monkeypatch.setattr(kernel, "send", counted)
+    size = sum([len(chunk) async for chunk in driver.send(volume, "", "btrfs")])
+    assert turns[0] >= size // (32 << 10) > 10

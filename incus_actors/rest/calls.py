@@ -207,8 +207,6 @@ async def _finished(request: web.Request, response: web.StreamResponse) -> Answe
     headers = {name: value for name, value in response.headers.items() if name != hdrs.CONTENT_TYPE}
     if isinstance(response, web.Response) and not response.prepared and isinstance(response.body, bytes | None):
         return Answer(response.status, headers, response.body or b"")
-    if isinstance(response, web.FileResponse):
-        response.enable_compression(web.ContentCoding.identity)  # else it wants a socket for sendfile
     if CHANNEL not in request:
         await response.prepare(request)
         await response.write_eof()

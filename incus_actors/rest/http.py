@@ -9,6 +9,7 @@ from __future__ import annotations
 import asyncio
 import hashlib
 from collections.abc import Awaitable, Callable
+from pathlib import Path
 from typing import Any, Literal, TypeAlias, TypeVar
 
 import msgspec
@@ -116,6 +117,13 @@ def accepted_rendered(operation_id: str, rendered: Any) -> web.Response:
         f'{url}","error_code":0,"error":"","metadata":'
     ).encode()
     return _envelope(head, rendered, 202, {"Location": url})
+
+
+def sent_file(path: Path, headers: dict[str, str]) -> web.FileResponse:
+    """Return a file as it is, read by threads. Not by sendfile: a script's call has no socket, and with TLS asyncio fails when the caller hangs up."""
+    response = web.FileResponse(path, headers=headers)
+    response.enable_compression(web.ContentCoding.identity)
+    return response
 
 
 def error(status: int, text: str) -> web.Response:

@@ -12,7 +12,7 @@ from aiohttp import web
 from incus_actors import lazy
 from incus_actors.model.instances import InstanceConsolePost
 from incus_actors.rest.context import caller, gateway
-from incus_actors.rest.http import RouteSpec, instance_of, read_json, sync
+from incus_actors.rest.http import RouteSpec, instance_of, read_json, sent_file, sync
 from incus_actors.rest.jobs import begin
 
 with lazy.imports():
@@ -62,7 +62,7 @@ async def get_console(request: web.Request) -> web.StreamResponse:
     check_console(request.query.get("type", ""))
     path = _access(request).console_log(*instance_of(request), caller(request))
     headers = {"Content-Type": "application/octet-stream", "Content-Disposition": "inline;filename=console.log"}
-    return web.Response(headers=headers) if path is None else web.FileResponse(path, headers=headers)
+    return web.Response(headers=headers) if path is None else sent_file(path, headers)
 
 
 async def delete_console(request: web.Request) -> web.StreamResponse:

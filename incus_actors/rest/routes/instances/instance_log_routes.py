@@ -21,6 +21,7 @@ from incus_actors.rest.http import (
     instance_of,
     read_body,
     read_json,
+    sent_file,
     sync,
     url_of,
 )
@@ -63,7 +64,7 @@ def _use_cases(request: web.Request) -> InstanceUseCases:
 
 def _sent(path: Path) -> web.FileResponse:
     headers = {"Content-Type": "application/octet-stream", "Content-Disposition": f"inline;filename={path.name}"}
-    return web.FileResponse(path, headers=headers)
+    return sent_file(path, headers)
 
 
 # --- logs -------------------------------------------------------------------------------------------------------

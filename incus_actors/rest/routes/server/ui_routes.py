@@ -15,7 +15,7 @@ from aiohttp import hdrs, web
 
 from incus_actors.errors import NotFoundError
 from incus_actors.rest.context import gateway
-from incus_actors.rest.http import RouteSpec
+from incus_actors.rest.http import RouteSpec, sent_file
 
 _INDEX: Final = "index.html"
 _TEXTS: Final = ("text/", "application/javascript")
@@ -46,7 +46,7 @@ async def get_page(request: web.Request) -> web.StreamResponse:
     kind = mimetypes.guess_type(file.name)[0] or "application/octet-stream"
     if kind.startswith(_TEXTS):
         kind += "; charset=utf-8"
-    return web.FileResponse(file, headers={hdrs.CONTENT_TYPE: kind, "X-Content-Type-Options": "nosniff"})
+    return sent_file(file, {hdrs.CONTENT_TYPE: kind, "X-Content-Type-Options": "nosniff"})
 
 
 def _file(folder: Path, path: str) -> Path | None:

@@ -1,0 +1,36 @@
+"""Files as answers."""
+
+from __future__ import annotations
+
+import asyncio
+import ssl
+from pathlib import Path
+
+import pytest
+from aiohttp import ClientSession, web
+from aiohttp.test_utils import TestServer
+
+from incus_actors.rest.http import sent_file
+from incus_actors.security.certificates import make_certificate
+
+
+async def test_who_hangs_up_in_a_download_leaves_no_traceback(tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:
+    (pair := tmp_path / "pair").write_text("".join(make_certificate("localhost")))
+    (file := tmp_path / "log").write_bytes(bytes(32 << 20))
+    tls, app, ended = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER), web.Application(), asyncio.Event()
+    tls.load_cert_chain(pair)
+
+    async def get(request: web.Request) -> web.StreamResponse:
+        request.task.add_done_callback(lambda _: ended.set())
+        return sent_file(file, {})
+
+    app.router.add_get("/", get)
+    await (server := TestServer(app)).start_server(ssl=tls)
+    server.runner.server.handler_cancellation = False  # type: ignore[union-attr]
+    async with server, ClientSession() as session:
+        answer = await session.get(server.make_url("/"), ssl=False)
+        assert answer.content_length == 32 << 20
+        await answer.content.readexactly(1 << 20)
+        answer.connection.transport.abort()  # type: ignore[union-attr]
+        await asyncio.wait_for(ended.wait(), 10)
+    assert "Traceback" not in caplog.text

@@ -26,6 +26,7 @@ from incus_actors.errors import (
     ConflictError,
     ForbiddenError,
     MemberError,
+    NotFoundError,
     OutcomeUnknownError,
     UnavailableError,
     with_remedy,
@@ -332,10 +333,11 @@ def endpoint(spec: RouteSpec, freshness: Freshness, answers: Answers) -> Handler
 
 
 async def _answer(request: web.Request, spec: RouteSpec, gateway: Gateway, requestor: Caller) -> web.StreamResponse:
-    """Return what the route answers. What fails because its instance has just gone, or moved, is no failure of the server's."""
+    """Return what the route answers. What fails because its instance has just gone, or moved, is no failure of the server's; nor is
+    what has moved with it missing."""
     try:
         return await spec.handler(request)
-    except MemberError as failure:
+    except (MemberError, NotFoundError) as failure:
         is_known = spec.forward == "instance" and not isinstance(failure, OutcomeUnknownError)
         if is_known and await _elsewhere(request, spec, gateway, requestor) is not None:
             raise ConflictError(MOVED) from failure

@@ -152,6 +152,14 @@ async def test_a_reboot_does_not_wait_for_who_writes_files(lxc_machine):
     await write(lxc_machine, spec, b"again", path="/root/file")
 
 
+async def test_a_file_is_not_missing_because_the_helpers_group_has_gone(lxc_machine, monkeypatch, tmp_path):
+    spec = await lxc_machine.create("f8")
+    await lxc_machine.driver.start(spec)
+    monkeypatch.setattr(lxc_machine.driver._host, "files_memory", lambda _spec: tmp_path / "gone/cgroup.procs")
+    with pytest.raises(BadRequestError, match="is stopping"):
+        await read(lxc_machine, spec, "/etc/passwd")
+
+
 async def test_a_session_ends_with_the_instance(machine):
     spec = await machine.create("f5")
     await machine.driver.start(spec)

@@ -5,11 +5,14 @@ from __future__ import annotations
 import asyncio
 import ssl
 from pathlib import Path
+from unittest.mock import AsyncMock, Mock
 
 import pytest
 from aiohttp import ClientSession, web
-from aiohttp.test_utils import TestServer
+from aiohttp.test_utils import TestServer, make_mocked_request
 
+from incus_actors.errors import ConflictError, NotFoundError
+from incus_actors.rest import middleware
 from incus_actors.rest.http import sent_file
 from incus_actors.security.certificates import make_certificate
 
@@ -34,3 +37,13 @@ async def test_who_hangs_up_in_a_download_leaves_no_traceback(tmp_path: Path, ca
         answer.connection.transport.abort()  # type: ignore[union-attr]
         await asyncio.wait_for(ended.wait(), 10)
     assert "Traceback" not in caplog.text
+
+
+@pytest.mark.parametrize(("is_here", "told"), [(True, NotFoundError), (False, ConflictError)])
+async def test_what_has_just_moved_with_its_instance_is_not_called_missing(
+    is_here: bool, told: type[Exception]
+) -> None:
+    spec, gateway = Mock(forward="instance", handler=AsyncMock(side_effect=NotFoundError)), Mock()
+    gateway.routing.is_here.return_value = is_here
+    with pytest.raises(told):
+        await middleware._answer(make_mocked_request("GET", "/", match_info={"name": "c1"}), spec, gateway, Mock())

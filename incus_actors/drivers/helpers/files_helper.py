@@ -139,8 +139,11 @@ def enter(fields: list[tuple[str, str]]) -> None:
     if "group" in one:
         with open("/proc/self/oom_score_adj", "w") as file:
             file.write("1000")  # a file that doesn't fit ends us, and none of the instance's programs
-        with open(one["group"], "wb", 0) as group:
-            group.write(b"0")
+        try:
+            with open(one["group"], "wb", 0) as group:
+                group.write(b"0")
+        except FileNotFoundError:  # the caller would hear that of his file
+            raise ProcessLookupError(errno.ESRCH, "the instance has ended") from None
     import_nothing()
     own_users = one["users"] == "own"
     if "pidfd" in one:

@@ -22,6 +22,7 @@ from msgspec import Struct
 from incus_actors.actors.host import Host, check_free, source_of
 from incus_actors.actors.instances.disks import spec_to_enter
 from incus_actors.actors.instances.old_output import EXEC_OUTPUT
+from incus_actors.actors.instances.snapshot_plans import check_no_plan
 from incus_actors.domain.project_limits import disk_limit
 from incus_actors.drivers import file_access
 from incus_actors.drivers.base import ConsoleSession, RunStatus, disk_name
@@ -94,6 +95,10 @@ class AccessService:
             try:
                 with self._while_it_stays(record, pool, helper, writes=command != "get"):
                     yield helper
+            except NotFoundError:  # a file that a move takes away under the helper isn't missing
+                if self._host.status(record) is RunStatus.STOPPED:
+                    check_no_plan(self._host, record.id)
+                raise
             finally:
                 await helper.close()
 

@@ -136,6 +136,7 @@ async def test_nothing_is_accepted_for_files_that_have_been_read_already(pair, m
         for path in ("files?path=/etc/new", "metadata/templates?path=new"):
             status, text = await api("POST", f"{ONE}/{path}", b"late")
             assert (status, 'busy running a "migrate" operation' in str(text)) == (400, True)
+        assert (await api("GET", f"{ONE}/files?path=/taken/away"))[0] == 400, "nobody knows whether that is missing"
         go_on.set()
         await moving
     await settled(first, second)

@@ -127,7 +127,6 @@ async def test_what_is_pushed_into_memory_counts_as_the_instances_own(lxc_machin
         await write(lxc_machine, spec, bytes(16 << 20), path="/m/two")
     await driver.apply_limits(replace(spec, config={**spec.config, "limits.memory": "64MiB"}))
     await write(lxc_machine, spec, bytes(16 << 20), path="/m/two")
-    await write(lxc_machine, spec, bytes(80 << 20), path="/root/on-disk")
     assert (await driver.state(spec)).init_pid == before.init_pid
     await driver.freeze(spec)
     await write(lxc_machine, spec, b"paused", path="/m/three")

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import logging
 import ssl
 from pathlib import Path
 from unittest.mock import AsyncMock, Mock
@@ -36,7 +37,7 @@ async def test_who_hangs_up_in_a_download_leaves_no_traceback(tmp_path: Path, ca
         await answer.content.readexactly(1 << 20)
         answer.connection.transport.abort()  # type: ignore[union-attr]
         await asyncio.wait_for(ended.wait(), 10)
-    assert "Traceback" not in caplog.text
+    assert not [record for record in caplog.records if record.levelno >= logging.WARNING]
 
 
 @pytest.mark.parametrize(("is_here", "told"), [(True, NotFoundError), (False, ConflictError)])

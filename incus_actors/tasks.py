@@ -12,7 +12,7 @@ import logging
 import random
 from collections import Counter
 from collections.abc import AsyncIterator, Callable, Coroutine, Iterable, Iterator
-from typing import Any, Final, TypeVar
+from typing import Any, Final, Generic, TypeVar
 
 T = TypeVar("T")
 
@@ -77,6 +77,32 @@ def among(counter: Counter[T], *keys: T) -> Iterator[None]:
             counter[key] -= 1
             if not counter[key]:
                 del counter[key]
+
+
+class Readers(Generic[T]):
+    """Who reads what just now, for those who would take it away."""
+
+    def __init__(self) -> None:
+        self._read: dict[asyncio.Event, T] = {}  #: by the end of its reader
+
+    def __iter__(self) -> Iterator[T]:
+        return iter(self._read.values())
+
+    @contextlib.contextmanager
+    def reading(self, what: T) -> Iterator[None]:
+        """Be a reader of `what` for the length of the block."""
+        self._read[over := asyncio.Event()] = what
+        try:
+            yield
+        finally:
+            del self._read[over]
+            over.set()
+
+    async def wait(self, goes: Callable[[T], bool], timeout_s: float) -> None:
+        """Return when nobody reads anything that `goes`. Raises TimeoutError."""
+        async with asyncio.timeout(timeout_s):
+            while over := next((event for event, what in self._read.items() if goes(what)), None):
+                await over.wait()
 
 
 @contextlib.asynccontextmanager

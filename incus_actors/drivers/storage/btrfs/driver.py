@@ -30,7 +30,7 @@ from incus_actors.drivers.storage.pool_threads import on_pool, to_the_end
 from incus_actors.drivers.storage.sizes import room, too_much
 from incus_actors.drivers.storage.specs import PoolSpec, Usage, VolumeSpec
 from incus_actors.durable import sync_directory
-from incus_actors.tasks import among, spawn
+from incus_actors.tasks import Readers, among, spawn
 
 with lazy.imports():
     from incus_actors.drivers.storage.btrfs import streams
@@ -64,8 +64,7 @@ class BtrfsStorage(BtrfsPools):
         self.generations: Generations | None = self._generations
         self._freeing = Freeing()
         self._nested: dict[Path, Nested] = {}
-        self._read: dict[asyncio.Event, int] = {}  #: the end of a reader → his snapshot, whatever its name is by now
-        self._going = Counter[int]()
+        self._readers, self._going = Readers[int](), Counter[int]()  #: of snapshots, whatever their names are by now
         self.is_restricted: Callable[[str], bool] = lambda _project: False  #: see Nests
 
     def nested(self, path: Path) -> Nested:
@@ -190,9 +189,7 @@ class BtrfsStorage(BtrfsPools):
             number = await on_pool(_number_of, path)
         with among(self._going, number):
             try:
-                async with asyncio.timeout(READERS_S):
-                    for over in [event for event, read in self._read.items() if read == number]:
-                        await over.wait()
+                await self._readers.wait(lambda read: read == number, READERS_S)
             except TimeoutError:
                 raise DriverError(f'Snapshot "{snapshot}" is being read: it goes when that has ended') from None
             await self.drop_tree(path)
@@ -266,17 +263,13 @@ class BtrfsStorage(BtrfsPools):
     @contextlib.asynccontextmanager
     async def _staying(self, snapshot: Path) -> AsyncIterator[None]:
         """Keep a snapshot from being deleted. Raises DriverError if it is gone, or about to be."""
-        number, over = None, asyncio.Event()
+        number = None
         with contextlib.suppress(FileNotFoundError):
             number = await on_pool(_number_of, snapshot)
         if number is None or number in self._going:
             raise DriverError(f'Snapshot "{snapshot.name}" has been deleted')
-        self._read[over] = number
-        try:
+        with self._readers.reading(number):
             yield
-        finally:
-            del self._read[over]
-            over.set()
 
     @contextlib.asynccontextmanager
     async def _moment(self, volume: VolumeSpec, path: Path, *, whole: bool = False) -> AsyncIterator[Path]:

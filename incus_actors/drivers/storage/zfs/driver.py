@@ -31,6 +31,7 @@ from incus_actors.drivers.storage.specs import PoolSpec, Usage, VolumeSpec
 from incus_actors.drivers.storage.zfs import tools
 from incus_actors.drivers.storage.zfs.pools import DELETED, SENDING, ZFS, ZfsPools
 from incus_actors.errors import BadRequestError
+from incus_actors.tasks import Readers
 
 with lazy.imports():
     from incus_actors.drivers.storage.zfs import lines
@@ -49,9 +50,7 @@ class ZfsStorage(ZfsPools):
         super().__init__(directory)
         self._generations = lazy.built(ZfsGenerations, self)
         self.generations: Generations | None = self._generations
-        self._read: dict[
-            asyncio.Event, str
-        ] = {}  #: the end of a reader → the snapshot that he sends, or has a clone of
+        self._readers = Readers[str]()  #: of the snapshots that they send, or have a clone of
         self._renamed: set[str] = set()  #: just now
 
     async def reconcile(self, pool: PoolSpec) -> list[str]:
@@ -149,9 +148,7 @@ class ZfsStorage(ZfsPools):
     async def _after_readers(self, volume: VolumeSpec, goes: Callable[[str], bool]) -> None:
         """Return when nobody reads a snapshot that `goes`: ZFS would refuse, or unmount it under him. Raises DriverError."""
         try:
-            async with asyncio.timeout(READERS_S):
-                while over := next((event for event, name in self._read.items() if goes(name)), None):
-                    await over.wait()
+            await self._readers.wait(goes, READERS_S)
         except TimeoutError:
             raise DriverError(f"Volume {volume.label} is being copied or backed up", remedy="end that first") from None
 
@@ -172,7 +169,7 @@ class ZfsStorage(ZfsPools):
     @contextlib.contextmanager
     def _renaming(self, volume: VolumeSpec, name: str) -> Iterator[None]:
         """Keep readers from a dataset or a snapshot: ZFS would unmount their clone, and they might find an empty directory. Raises DriverError."""
-        if any(name in (read, read.partition("@")[0]) for read in self._read.values()):
+        if any(name in (read, read.partition("@")[0]) for read in self._readers):
             raise DriverError(f"Volume {volume.label} is being copied or backed up", remedy="rename it afterwards")
         self._renamed.add(name)
         try:
@@ -319,9 +316,7 @@ class ZfsStorage(ZfsPools):
         if self._renamed & {dataset, name}:
             raise DriverError(f"Volume {volume.label} is being renamed")
         async with contextlib.AsyncExitStack() as afterwards:
-            self._read[over := asyncio.Event()] = name
-            afterwards.callback(over.set)
-            afterwards.callback(self._read.pop, over)
+            afterwards.enter_context(self._readers.reading(name))
             if snapshot:
                 self.check_snapshot(snapshot)
                 yield name

@@ -10,9 +10,10 @@ import pytest
 from drivers_kit import stream
 from msgspec.structs import replace
 
-from incus_actors.drivers import file_access
+from incus_actors.drivers import cgroups, file_access
 from incus_actors.drivers.base import DriverError
 from incus_actors.drivers.file_access import NewFile, new_fields, path_fields
+from incus_actors.drivers.lxc.config import files_group
 from incus_actors.errors import BadRequestError, NotFoundError
 from incus_actors.tasks import let_others, spawn
 
@@ -123,6 +124,8 @@ async def test_what_is_pushed_into_memory_counts_as_the_instances_own(lxc_machin
     await write(lxc_machine, spec, bytes(8 << 20), path="/m/one")
     before = await driver.state(spec)
     assert before.memory_usage_bytes >= 20 << 20
+    of_commands = files_group(driver._host.parent, spec)
+    assert cgroups.counters(driver._host.layout, of_commands).memory_limit_bytes == 32 << 20
     with pytest.raises(DriverError, match=r"limits\.memory"):
         await write(lxc_machine, spec, bytes(16 << 20), path="/m/two")
     await driver.apply_limits(replace(spec, config={**spec.config, "limits.memory": "64MiB"}))

@@ -300,4 +300,5 @@ async def test_a_snapshot_stays_while_it_is_read(driver, pool, monkeypatch, sent
         deleting = spawn(driver.delete_volume(plain), name="beside a reader")
         assert not (await asyncio.wait([deleting], timeout=0.2))[0]
     await deleting
+    assert await driver.snapshots(plain) == []
     assert not driver.has_volume(plain)

@@ -25,12 +25,12 @@ YAML_PARTS_MAX: Final = 2000  #: of a value: nobody else is answered while it is
 
 _INTEGER = re.compile(r"[+-]?[0-9]{1,99}\Z")
 _LEVEL = re.compile(r"-[0-9]{1,2}")  #: of a compressor
-_SIZE = re.compile(r"([0-9]+)(bytes|B|bit|(?:[kMGTPE]|[KMGTPE]i)(?:B|bit))?\Z")
+_SIZE = re.compile(r"([0-9]{1,99})(bytes|B|bit|(?:[kMGTPE]|[KMGTPE]i)(?:B|bit))?\Z")
 #: No more digits than a number of the kernel has: Python refuses to read thousands of them.
 _CPU_LIST = re.compile(r"[0-9]{1,9}(-[0-9]{1,9})?(,[0-9]{1,9}(-[0-9]{1,9})?)*\Z")
 _ALLOWANCE = re.compile(r"[0-9]{1,9}%\Z|[0-9]{1,9}(ms)?/[0-9]{1,9}(ms)?\Z")
 _TIME = re.compile(r"([0-9]{1,9})(ms|s|m|h|d)")
-_EXPIRY = re.compile(r"[0-9]+[SMHdwmy]( [0-9]+[SMHdwmy])*\Z")
+_EXPIRY = re.compile(r"[0-9]{1,99}[SMHdwmy]( [0-9]{1,99}[SMHdwmy])*\Z")
 _MULTIPLIERS: Final = {
     "": 1,
     **{prefix: 1000**power for power, prefix in enumerate("kMGTPE", start=1)},
@@ -54,10 +54,8 @@ def parse_size(value: str) -> int:
     if match is None:
         raise ValueError(f"Invalid value: {value}")
     number, suffix = int(match[1]), match[2] or ""
-    if suffix == "bytes":
-        return number
     bits = suffix.endswith("bit")
-    scaled: int = number * _MULTIPLIERS[suffix.removesuffix("bit").removesuffix("B")]
+    scaled: int = number * _MULTIPLIERS[suffix.removesuffix("bytes").removesuffix("bit").removesuffix("B")]
     if scaled >= 1 << 63:
         raise ValueError(f"Invalid value: {value}")
     return scaled // 8 if bits else scaled

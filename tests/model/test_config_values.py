@@ -29,7 +29,9 @@ def test_sizes(text, size_bytes):
     assert values.parse_size(text) == size_bytes
 
 
-@pytest.mark.parametrize("text", ["", "B", "1KB", "1 GB", "-1", "1.5GB", "9EiB", "1\n", "١"])
+@pytest.mark.parametrize(
+    "text", ["", "B", "1KB", "1 GB", "-1", "1.5GB", "9EiB", "9" * 20 + "bytes", "9" * 5000, "1\n", "١"]
+)
 def test_no_sizes(text):
     with pytest.raises(ValueError, match=r"^Invalid value: "):
         values.parse_size(text)

@@ -49,6 +49,9 @@ CONTACT_EVERY_S: Final = 0.5
 CONSOLE_LOG: Final = "console.log"
 OUTPUTS_TOGETHER: Final = 256  #: each may write this part of what is left before all files are looked at again
 OUTPUT_BYTES_MAX: Final = 1 << 30  #: of what commands of one instance have written, all together
+#: A project's recorded output on a member may be this part of its `limits.disk`. It can't be what is left of that: most projects have
+#: given all of it to their disks.
+OUTPUT_PART: Final = 64
 #: Plans that give an instance other files, and what is said of them
 _REPLACING: Final = {"instance.restore": "restore", "instance.rebuild": "rebuild", "instance.refresh": "copy"}
 _LOG_NAME = re.compile(r"(lxc|qemu)(\.early)?\.log|(fork|migration_|snapshot_)[A-Za-z0-9_.-]*\.log")
@@ -283,13 +286,13 @@ class AccessService:
         if (limit := disk_limit(config_of(database, project))) is not None:
             logs = directory.parent.parent
             everybody = [logs / disk_name(project, one) / EXEC_OUTPUT for one in queries.names(database, project)]
-            bounds.append((f'project "{project}" on this server', limit, everybody))
+            bounds.append((f'project "{project}" on this server', limit // OUTPUT_PART, everybody))
         rooms = []
         for whose, most, directories in bounds:
             rooms.append(most - await asyncio.to_thread(_bytes_in, directories))
             if wanted > rooms[-1]:
                 raise MemberError(
-                    f"The recorded output of {whose} takes {most >> 20} MiB, as much as it may",
+                    f"The recorded output of {whose} takes {most >> 10} KiB, as much as it may",
                     remedy=f"delete some of /1.0/instances/{name}/logs/exec-output",
                 )
         return min(rooms)

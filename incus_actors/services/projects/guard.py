@@ -164,6 +164,14 @@ def counted(db: Reader, project: project_queries.ProjectRow) -> list[Subject]:
     return _as_counted(db, [*_instances(db, project.name).values(), *_stored(db, project.id)])
 
 
+def disk_left(db: Reader, project: str) -> int | None:
+    """Return how many bytes of its `limits.disk` a project doesn't use, None if it has no such limit."""
+    row = project_queries.project(db, project)
+    if row is None or (limit := limits.disk_limit(row.config)) is None:
+        return None
+    return max(limit - limits.usage("limits.disk", counted(db, row)), 0)
+
+
 # -- what there may be together ---------------------------------------------------------------------------------------
 
 

@@ -21,9 +21,8 @@ from incus_actors.actors.instances.disks import read_later, snapshot_ids, still
 from incus_actors.actors.plans.plans import Plans, busy
 from incus_actors.actors.storage.plans import NAME, VOLUME
 from incus_actors.consensus.commit import DuplicateError
-from incus_actors.domain.project_limits import disk_limit
 from incus_actors.drivers.base import DriverError
-from incus_actors.drivers.disk_room import with_room
+from incus_actors.drivers.disk_room import LOOK_EVERY_BYTES, with_room
 from incus_actors.drivers.storage import backup_files
 from incus_actors.drivers.storage.backup_files import FileItem, TreeItem
 from incus_actors.drivers.storage.base import DISK_FILE, RAW, TAR, backup_prefix
@@ -44,7 +43,7 @@ from incus_actors.model.instances import ZERO_TIME
 from incus_actors.model.transaction import Transaction, joined
 from incus_actors.model.volumes import BackupsPost
 from incus_actors.services.progress import Report, counter
-from incus_actors.services.projects.guard import config_of
+from incus_actors.services.projects.guard import disk_left
 from incus_actors.state.queries import leases
 from incus_actors.state.queries import volumes as queries
 from incus_actors.state.queries.volumes import BackupRow, VolumeRow
@@ -316,22 +315,29 @@ class BackupStore:
         when the project has none, and what `chunks` raises."""
         self._make_base()
         path = self._base / f"{UPLOAD}{self._host.clock_ns()}"
-        limit = disk_limit(config_of(self._host.database(), project))
         try:
             with _storing():
-                await save(chunks if limit is None else self._within(chunks, path, project, limit), path)
+                await save(self._within(chunks, path, project), path)
         except BaseException:
             path.unlink(missing_ok=True)
             raise
         return path
 
-    async def _within(self, chunks: AsyncIterator[bytes], path: Path, project: str, limit: int) -> AsyncIterator[bytes]:
-        """Yield what is written to `path`, while all uploads of a project that still lie here are no more than its limit."""
-        uploads = self._host.uploads
+    async def _within(self, chunks: AsyncIterator[bytes], path: Path, project: str) -> AsyncIterator[bytes]:
+        """Yield what is written to `path`, while all uploads of a project that still lie here fit into what is left of its limit."""
+        uploads, unseen = self._host.uploads, 0
+        left = disk_left(self._host.database(), project)
         async for chunk in chunks:
             uploads.add(project, path, len(chunk))
-            if uploads.bytes_of(project, exactly=False) > limit and uploads.bytes_of(project) > limit:
-                raise MemberError(f'The uploads of project "{project}" are larger together than its "limits.disk"')
+            unseen += len(chunk)
+            if unseen >= LOOK_EVERY_BYTES or (left is not None and uploads.bytes_of(project, exactly=False) > left):
+                left, unseen = disk_left(self._host.database(), project), 0
+                if left is not None and uploads.bytes_of(project) > left:
+                    raise MemberError(
+                        f'The uploads of project "{project}" are larger together than the {left >> 20} MiB that are left'
+                        ' of its "limits.disk"',
+                        remedy="send one at a time, compressed, or delete what the project doesn't need",
+                    )
             yield chunk
 
     async def in_passing(self, chunks: AsyncIterator[bytes]) -> AsyncGenerator[bytes, None]:

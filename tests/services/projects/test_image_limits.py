@@ -16,6 +16,7 @@ from incus_actors.model.instances import InstancePatch, InstanceSource
 from incus_actors.model.volumes import VolumesPost
 from incus_actors.services.images import images
 from incus_actors.services.projects import guard
+from incus_actors.services.storage import backup_store
 from incus_actors.state.queries import images as image_queries
 from incus_actors.state.queries.projects import project
 from incus_actors.tasks import spawn
@@ -91,6 +92,26 @@ async def test_uploads_that_are_kept_open_have_one_end_together(machine, monkeyp
         await asyncio.wait({first})
 
 
+@pytest.mark.parametrize("taken", ["before", "meanwhile"])
+async def test_an_archive_has_only_what_is_left_of_the_limit(machine, monkeypatch, taken):
+    monkeypatch.setattr(backup_store, "LOOK_EVERY_BYTES", 300_000)
+
+    async def take() -> None:
+        await machine.create(source=NOTHING, devices=root("512KiB"))
+
+    async def archive():
+        yield bytes(200_000)
+        if taken == "meanwhile":
+            await take()
+        yield bytes(400_000)
+        pytest.fail("it is read on")
+
+    if taken == "before":
+        await take()
+    with pytest.raises(MemberError, match="that are left of its"):
+        await machine.instances.imports.save_upload(archive(), "default")
+
+
 async def test_an_image_is_not_unpacked_beyond_the_limit(machine, monkeypatch):
     monkeypatch.setattr(unpack, "_REPORT_EVERY_S", 0.001)
     await machine.add_image(content=bytes(30 << 20))
@@ -154,9 +175,9 @@ async def test_recorded_output_of_all_instances_has_one_end(machine):
     access = machine.instances.access
     for name in ("c1", "c2"):
         await machine.create(name, source=NOTHING, devices=root("100KiB"))
-    await access.record("default", "c1", "exec_a.stdout", output(600_000))
-    with pytest.raises(MemberError, match='output of project "default" on this server takes 1 MiB'):
-        await access.record("default", "c2", "exec_a.stdout", output(600_000))
+    await access.record("default", "c1", "exec_a.stdout", output(10_000))
+    with pytest.raises(MemberError, match='output of project "default" on this server takes 16 KiB'):
+        await access.record("default", "c2", "exec_a.stdout", output(10_000))
 
 
 async def test_deleted_output_takes_no_space_while_its_command_goes_on(machine):

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import contextlib
 import logging
+from typing import Final
 
 from incus_actors.drivers import idmap
 from incus_actors.drivers.base import DriverError, InstanceSpec
@@ -24,9 +25,11 @@ from incus_actors.drivers.lxc.host import LxcHost, load_modules, require_parents
 from incus_actors.drivers.networks.network_helper import NetworkHelper
 from incus_actors.drivers.storage.pool_threads import on_pool
 from incus_actors.drivers.templates import apply_pending
-from incus_actors.model.config_values import is_true
+from incus_actors.model.config_values import is_true, parse_size
 
 log = logging.getLogger(__name__)
+
+_MEMORY_TO_START_BYTES: Final = 4 << 20
 
 
 class Starter:
@@ -93,7 +96,9 @@ class Starter:
             excerpt = liblxc.log_excerpt(spec.log_file)
             cause = excerpt.splitlines()[0] if excerpt else str(error)  # the first is the cause
             reason = lxc_disks.start_error(spec) or cause
-            raise DriverError(f'Failed to start instance "{spec.name}": {reason}', log_excerpt=excerpt) from error
+            raise DriverError(
+                f'Failed to start instance "{spec.name}": {reason}', log_excerpt=excerpt, remedy=_remedy(spec)
+            ) from error
         return int(answer["pid"])
 
     async def _with_nics(self, spec: InstanceSpec) -> None:
@@ -102,3 +107,13 @@ class Starter:
         except DriverError:
             await lxc_devices.ended(self._helper, spec)
             raise
+
+
+def _remedy(spec: InstanceSpec) -> str:
+    """Return what in the configuration may have killed a start: liblxc only says that its child doesn't answer."""
+    memory = spec.config.get("limits.memory", "")
+    if memory and not memory.endswith("%") and parse_size(memory) < _MEMORY_TO_START_BYTES:
+        return f'"limits.memory={memory}" may be too little: give it more, with a unit such as MiB'
+    if spec.config.get("security.syscalls.allow"):
+        return '"security.syscalls.allow" must have all calls that a start needs: try without it'
+    return ""

@@ -366,6 +366,15 @@ async def test_two_daemons_with_the_same_names_do_not_meet(lxc_machine: Machine,
     assert lxc_machine.driver.status(spec) is RunStatus.RUNNING
 
 
+@pytest.mark.parametrize(("key", "value"), [("limits.memory", "512"), ("security.syscalls.allow", "read")])
+async def test_a_start_that_its_configuration_kills_names_the_key(lxc_machine: Machine, key: str, value: str) -> None:
+    spec = await lxc_machine.create("g1-starved", **{key: value})
+    with pytest.raises(DriverError) as failure:
+        await lxc_machine.driver.start(spec)
+    assert key in failure.value.remedy
+    await lxc_machine.driver.delete(spec)
+
+
 async def test_a_failed_start_says_why_and_leaves_nothing(lxc_machine: Machine) -> None:
     driver = lxc_machine.driver
     spec = await lxc_machine.create("g1-broken")

@@ -31,7 +31,7 @@ with lazy.imports():
     from incus_actors.drivers.networks.acls import filter_rules
 
 PREFIX: Final = "incus_actors"
-#: The marks of ARP from nics of tenants on a bridge that others share: this first byte, and three for the bridge. Not every kernel tells
+#: The marks of ARP and IPv4 from nics of tenants on a bridge that others share: this first byte, and three for the bridge. Not every kernel tells
 #: rules on which one a frame has come.
 _STRANGER: Final = 0x69 << 24
 _OF_STRANGER: Final = f"meta mark & 0xff000000 == {hex(_STRANGER)}"
@@ -111,13 +111,18 @@ def _addresses(config: Mapping[str, str]) -> list[Address]:
 
 
 def stranger_on(network: str) -> str:
-    """Return the mark of what a tenant says in ARP on a bridge."""
+    """Return the mark of what a tenant says in ARP and IPv4 on a bridge."""
     return hex(_STRANGER | zlib.crc32(network.encode()) & 0xFFFFFF)
 
 
-def _corrected(network: str, known: str) -> str:
-    """Only by what his own bridge knows: he can read what his frame has become."""
-    return f"meta mark {stranger_on(network)} @nh,64,48 set @nh,112,32 map @{known}"
+def _corrected(network: str, *maps: str) -> list[str]:
+    """Return the rules that give a stranger's frame the MAC address of whoever has its IPv4 address; each map counts only if those before it
+    know that. Only by what his own bridge knows: he can read what his frame has become."""
+    fields = {"arp": "@nh,64,48 set @nh,112,32", "ip": "@ll,48,48 set @nh,96,32"}
+    return [
+        " ".join([f"meta mark {stranger_on(network)} ether type {kind}", *(f"{field} map @{known}" for known in maps)])
+        for kind, field in fields.items()
+    ]
 
 
 def _heard(config: Mapping[str, str], known: str) -> str:
@@ -161,7 +166,7 @@ def owners(table: str, network: str, config: Mapping[str, str], leases: Iterable
         *([f"  elements = {{ {known} }}"] if known else []),
         " }",
         *chain("learn", "filter", "output", 0, [f"{_given(address)} delete @owners {_LEASE} add @owners {_LEASE}"]),
-        *chain("told", "filter", "prerouting", -290, [_heard(config, "owners"), _corrected(network, "owners")]),
+        *chain("told", "filter", "prerouting", -290, [_heard(config, "owners"), *_corrected(network, "owners")]),
         "}",
     ]
     return "\n".join(lines) + "\n"
@@ -179,7 +184,7 @@ def stations(table: str, network: str, config: Mapping[str, str]) -> str:
     server = address_of(config.get("ipv4.address"))
     given = [] if server is None else [f"{_given(server)} delete @stations {_LEASE}"]
     # A tenant can write down a neighbour's address for an instance that never starts: then what that one has said counts
-    reserved = f"{_corrected(network, 'reserved')} @nh,64,48 set @nh,112,32 map @stations"
+    reserved = _corrected(network, "reserved", "stations")
     lines = [
         f"table bridge {name} {{",
         " map stations {",
@@ -193,9 +198,9 @@ def stations(table: str, network: str, config: Mapping[str, str]) -> str:
         f"flush table bridge {name}",
         f"table bridge {name} {{",
         # What DHCP has given out since (`owners`, at -290) counts more, but for addresses that it gives to one nic alone
-        *chain("heard", "filter", "prerouting", -295, [_heard(config, "stations"), told]),
+        *chain("heard", "filter", "prerouting", -295, [_heard(config, "stations"), *told]),
         *chain("given", "filter", "output", 0, given),
-        *chain("static", "filter", "prerouting", -285, [reserved]),
+        *chain("static", "filter", "prerouting", -285, reserved),
         "}",
     ]
     return "\n".join(lines) + "\n"

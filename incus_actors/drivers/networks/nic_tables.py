@@ -15,6 +15,7 @@ from incus_actors.drivers.networks.strangers import (
     NA_STATION,
     ONE_REQUEST,
     READABLE,
+    in_his_own_name,
     no_neighbour,
     not_the_bridge,
     own_link_local,
@@ -66,6 +67,8 @@ def nic_rules(nic: Nic) -> str:
         rules = [f'iifname "{host_name}" {rule}' for rule in filters]
         chains = [" chain readable {", *(f"  {rule}" for rule in READABLE), " }"] if _READ in filters else []
         chains += _chain("nic", "type filter hook prerouting priority -300;", rules)
+        if later := [f'iifname "{host_name}" {rule}' for rule in _after_the_bridge(nic)]:
+            chains += _chain("corrected", "type filter hook prerouting priority -280;", later)
         lines += _table("bridge", table, chains)
     return "\n".join(lines) + "\n"
 
@@ -103,6 +106,13 @@ def filters_of(nic: Nic) -> list[str]:
     if six:
         rules += ["icmpv6 type nd-router-advert drop", *_only(nic, 6)]
     return [_READ, *rules] if four or six or SHARED in nic else rules
+
+
+def _after_the_bridge(nic: Nic) -> list[str]:
+    """Return the rules for what `no_neighbour` has marked for the bridge's own; it is the project's again then."""
+    if not (nic.get("hwaddr") and nic.get(SHARED)):
+        return []
+    return [*in_his_own_name(parse_hwaddr(nic["hwaddr"])), *([nft.of_project(nic[PROJECT])] if PROJECT in nic else [])]
 
 
 def _only(nic: Nic, version: int) -> list[str]:

@@ -196,7 +196,8 @@ async def test_no_project_fills_the_kernels_table_of_connections(driver, monkeyp
 
     async def tracked(name: str, last: int, project: str, first_port: int, count: int) -> int:
         nic = {"host_name": f"v{name}", "nictype": "bridged", "shared": "10.99.1.1", "project": project}
-        await nft.load(nic_rules(nic))
+        hwaddr = "10:66:6a:00:00:05" if name == one else "10:66:6a:00:00:99"
+        await nft.load(nic_rules({**nic, "parent": "br0", "hwaddr": hwaddr}))
         ip("-n", name, "addr", "flush", "dev", "eth0")
         ip("-n", name, "addr", "replace", f"10.99.1.{last}/24", "dev", "eth0")
         ip("-n", name, "neigh", "replace", "10.99.1.1", "lladdr", link("br0")["address"], "dev", "eth0")
@@ -324,6 +325,30 @@ async def test_a_tenant_sends_nothing_in_the_name_of_another_network(driver):
             )
             assert inside(stranger, sys.executable, "-c", sends).returncode == 0
         assert server.recvfrom(1)[1][0] == "10.99.1.5"
+
+
+@pytest.mark.parametrize("known", ["owners", "stations", "reserved"])
+async def test_a_tenant_sends_nothing_in_a_neighbours_name(driver, process, known):
+    """No answer came to him, but what trusts an address took his datagrams."""
+    his, others = "10:66:6a:00:00:99", "0x10666a000005"
+    assert await driver.serve(process, spec())
+    table = nft.table_name(driver.digest, "br0")
+    with station("br0", his) as stranger, socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as server:
+        server.bind(("", 9))
+        server.settimeout(30)
+        nic = {"host_name": f"v{stranger}", "hwaddr": his, "parent": "br0", "shared": "10.99.1.1", "project": "p"}
+        await nft.load(nic_rules(nic))
+        where = table if known == "owners" else nft.stations_table(table)
+        both = f"0x0a630105 : {others}, 0x0a630106 : 0x{his.replace(':', '')}"
+        await nft.load(f"add element bridge {where} {known} {{ {both} }}")
+        ip("-n", stranger, "neigh", "replace", "10.99.1.1", "lladdr", link("br0")["address"], "dev", "eth0")
+        for source in ("10.99.1.5", "10.99.1.6", "10.99.1.7"):  # a neighbour's, his own, nobody's
+            ip("-n", stranger, "addr", "replace", f"{source}/24", "dev", "eth0")
+            sends = (
+                f"import socket; s = socket.socket(type=2); s.bind(('{source}', 0)); s.sendto(b'', ('10.99.1.1', 9))"
+            )
+            assert inside(stranger, sys.executable, "-c", sends).returncode == 0
+        assert [server.recvfrom(1)[1][0] for _ in range(2)] == ["10.99.1.6", "10.99.1.7"]
 
 
 async def test_a_tenant_does_not_tell_the_host_its_mtu_towards_others(driver):

@@ -82,12 +82,11 @@ class ProjectService:
         row = self._row(name, "Fetch project database object: Project not found")
         records = instance_queries.all_of(self._database, projects=[name])
         kinds = [record.type for record in records]
-        configs = [record.expanded_config for record in records]
         counted = project_guard.counted(self._database, row)
         networks = sum(entity.kind == "network" for entity in queries.entities(self._database, name))
         usage = {
             "containers": kinds.count("container"),
-            "cpu": sum(_cpus(config.get("limits.cpu", "")) for config in configs),
+            "cpu": sum(_cpus(one.config.get("limits.cpu", "")) for one in counted),
             "disk": project_limits.usage("limits.disk", counted),
             "instances": len(kinds),
             "memory": project_limits.usage("limits.memory", counted),

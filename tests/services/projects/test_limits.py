@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import os
+from unittest.mock import Mock
 
 import pytest
 from instance_kit import ignore, machines, served, until
@@ -23,6 +24,7 @@ from incus_actors.model.instances import (
 from incus_actors.model.transaction import joined
 from incus_actors.model.volumes import VolumePut, VolumesPost
 from incus_actors.services.projects import guard
+from incus_actors.services.projects.projects import ProjectService
 from incus_actors.services.storage.volume_tools import VolumeAddress
 from incus_actors.state.queries import instances as queries
 from incus_actors.state.queries.projects import usage
@@ -193,6 +195,21 @@ async def test_a_machine_counts_with_the_memory_that_it_began_with(machine) -> N
         assert "Reached maximum aggregate" in (await api("PATCH", "/1.0/instances/c1", more))[1]
         assert (await api("PUT", "/1.0/instances/c2/state", {"action": "stop", "force": True}))[0] == 200
         assert (await api("PATCH", "/1.0/instances/c1", more))[0] == 200
+
+
+async def test_the_usage_of_a_project_has_the_processors_that_its_limit_counts(machine) -> None:
+    life = machine.instances.life
+    for name in NAMES:
+        await life.patch("default", name, InstancePatch(config={"limits.cpu": "1"}))
+    await limit(machine, limits__cpu="12")
+    await machine.execute(
+        "INSERT INTO instances_config (instance_id, key, value) VALUES (1, ?, '5')", HELD["limits.cpu"]
+    )
+    host = machine.host
+    projects = ProjectService(
+        consensus=host.consensus(), database=machine.database, lifecycle=host.lifecycle, contents=Mock()
+    )
+    assert projects.state("default").resources["cpu"].usage == len(NAMES) + 4
 
 
 async def test_a_container_counts_with_the_processes_that_it_may_still_have(machine) -> None:

@@ -6,11 +6,13 @@ Called by drivers/qemu/driver.py.
 
 from __future__ import annotations
 
+import asyncio
 import contextlib
 import json
 import logging
 import os
 import re
+import time
 from collections.abc import Callable, Mapping
 from functools import partial
 from pathlib import Path
@@ -37,6 +39,7 @@ if TYPE_CHECKING:
 
 _log = logging.getLogger(__name__)
 
+SHRINK_S: Final = 10.0  #: how long a guest may take to give memory back
 _SIZE: Final = "size of the machine"  #: no device of a user can have this name: it has spaces
 _HANDED: Final = "incus-actors disk"  #: marks the files that we give QEMU past libvirt
 _INDIFFERENT: Final = ("boot.priority", "initial.", "limits.", "size", "user.")
@@ -102,11 +105,29 @@ async def resize(hypervisor: Hypervisor, spec: InstanceSpec) -> None:
             "Cannot increase memory size beyond boot time size when VM is running"
             f" (Boot time size {began}MiB, new size {now['memory']}MiB)"
         )
+    if was["memory"] != now["memory"]:  # first: processors that came can't always go again
+        await _set_memory(hypervisor, spec, int(was["memory"]), int(now["memory"]))
+        _note(spec, disks, {**was, "memory": now["memory"], "began": str(began)})
     if was["processors"] != now["processors"]:
         await hypervisor.with_domain(spec.disk_name, lambda domain: _set_processors(domain, spec))
-    kib = int(now["memory"]) << 10
-    await hypervisor.with_domain(spec.disk_name, lambda domain: domain.setMemoryFlags(kib, LIVE))
     _note(spec, disks, {**now, "began": str(began)})
+
+
+async def _set_memory(hypervisor: Hypervisor, spec: InstanceSpec, was_mib: int, mib: int) -> None:
+    """Return when the guest has no more than that. Raises DriverError; it may have what it had then."""
+    await hypervisor.with_domain(spec.disk_name, lambda domain: domain.setMemoryFlags(mib << 10, LIVE))
+    until = time.monotonic() + SHRINK_S
+    while mib < was_mib:
+        has_mib = (await hypervisor.with_domain(spec.disk_name, partial(ask, command="query-balloon")))["actual"] >> 20
+        if has_mib <= mib:
+            return
+        if time.monotonic() > until:
+            await hypervisor.with_domain(spec.disk_name, lambda domain: domain.setMemoryFlags(was_mib << 10, LIVE))
+            raise DriverError(
+                f"Failed setting memory to {mib}MiB (currently {has_mib}MiB) as it was taking too long",
+                remedy="its guest needs the driver virtio_balloon and must not use that memory; or stop it first",
+            )
+        await asyncio.sleep(0.1)
 
 
 def _set_processors(domain: Any, spec: InstanceSpec) -> None:

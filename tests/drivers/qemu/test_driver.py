@@ -198,6 +198,18 @@ async def test_a_machine_has_what_it_was_given_and_hears_its_power_button(driver
     online = "until echo 1 >/sys/devices/system/cpu/cpu1/online; do usleep 100000; done; nproc"
     assert await said(driver, spec, online) == "2\n"
 
+    # memory goes if its guest gives it back
+    less = replace(spec, config={**spec.config, "limits.memory": "224MiB"})
+    total, balloon = "set -- $(head -1 /proc/meminfo); echo $2", "cd /sys/bus/virtio/drivers/virtio_balloon"
+    had_kib = int(await said(driver, spec, f"{balloon}; ls -d virtio* >/tmp/b; cat /tmp/b >unbind; {total}"))
+    with patch.object(hotplug, "SHRINK_S", 0.2), pytest.raises(DriverError, match=r"to 224MiB \(currently 256MiB"):
+        await driver.apply_limits(less)
+    assert int(await said(driver, spec, f"{balloon}; cat /tmp/b >bind; sleep 1; {total}")) > had_kib - 1024
+    with patch.object(hotplug, "SHRINK_S", BOOT_S):
+        await driver.apply_limits(less)
+    assert int(await said(driver, spec, total)) < had_kib - (28 << 10)
+    await driver.apply_limits(spec)
+
     # it is stopped with its memory, and goes on with that: once, and with its devices where they are
     await said(driver, spec, "echo here >/tmp/x")  # no disk has it
     with pytest.raises(DriverError, match="It was started with"):  # it could never go on

@@ -39,6 +39,7 @@ _OF_STRANGER: Final = f"meta mark & 0xff000000 == {hex(_STRANGER)}"
 _TENANT: Final = 0x6A << 24
 _OF_TENANT: Final = f"meta mark & 0xff000000 == {hex(_TENANT)}"
 _LISTS: Final = 64  #: the kernel looks through a whole list for each new connection
+DNS_CONNECTIONS: Final = 5  #: of one project to a bridge's DNS, which serves twenty
 _CONNECTIONS_MAX: Final = Path("/proc/sys/net/netfilter/nf_conntrack_max")
 
 #: Where a neighbour advertisement says whose address it is about, whatever headers are before it.
@@ -252,18 +253,21 @@ def connections(table: str, network: str, config: Mapping[str, str], share: int)
     name = connections_table(table)
     marked = f'iifname "{network}" {_OF_TENANT}'
     foreign = f'iifname != "{network}" {_OF_TENANT} meta l4proto {{ tcp, udp }} th dport 53'
-    names = [f"{foreign} {'ip' if one.version == 4 else 'ip6'} daddr {one} drop" for one in _addresses(config)]
+    own = [f"{'ip' if one.version == 4 else 'ip6'} daddr {one}" for one in _addresses(config)]
+    names = [f"{foreign} {to} drop" for to in own]
     over = f"add @open {{ meta mark ct count over {max(share // _LISTS, 1)} }}"
     # The host believes an error about a packet that it has never sent, and lowers its MTU towards whoever is named there
     errors = ("icmp type destination-unreachable", "icmpv6 type packet-too-big")
     rules = [f"{marked} ct state invalid {error} drop" for error in errors]
+    asking = f"add @asking {{ meta mark & {hex(2**32 - _LISTS)} ct count over {DNS_CONNECTIONS} }}"
+    rules += [f"{marked} {to} tcp dport 53 ct state new {asking} drop" for to in (*own, "ip6 daddr fe80::/10")]
     rules += [f"{marked} ct state new ct status & confirmed == 0 {over} drop", f"{marked} meta mark set 0"]
     # One packet in a victim's name would make all that follows an answer, which passes the victim's lists
     nameless = ("ip saddr != 0.0.0.0", "ip6 saddr != { ::, fe80::/10 }")
     forged = [f"{marked} {source} fib saddr . iif oif missing drop" for source in nameless]
     lines = [
         f"table inet {name} {{",
-        " set open { type mark; size 65535; flags dynamic; }",
+        *(f" set {counted} {{ type mark; size 65535; flags dynamic; }}" for counted in ("open", "asking")),
         "}",
         f"flush table inet {name}",
         f"table inet {name} {{",

@@ -351,6 +351,33 @@ async def test_a_tenant_sends_nothing_in_a_neighbours_name(driver, process, know
         assert [server.recvfrom(1)[1][0] for _ in range(2)] == ["10.99.1.6", "10.99.1.7"]
 
 
+#: Prints how many of so many connections to the bridge's DNS it has at once, each from another address; then how many one after the other.
+ASKING = """import socket
+def connects(last):
+    wire = socket.socket()
+    wire.bind((f"10.99.1.{last}", 0))
+    wire.settimeout(0.2)
+    return [wire] if wire.connect_ex(("10.99.1.1", 53)) == 0 else []
+def ended(wire):
+    wire.settimeout(30)
+    wire.shutdown(socket.SHUT_WR)
+    return wire.recv(1) == b""
+held = [wire for last in range(10, 18) for wire in connects(last)]
+print(sum(map(ended, held)), sum(ended(wire) for last in range(10, 18) for wire in connects(last)))
+"""
+
+
+async def test_a_project_has_only_some_of_the_connections_that_dns_serves(driver, process):
+    """With twenty that said nothing it answered no neighbour by TCP."""
+    assert await driver.serve(process, spec())
+    with station("br0") as stranger:
+        await nft.load(nic_rules({"host_name": f"v{stranger}", "shared": "10.99.1.1", "project": "p"}))
+        for last in range(10, 18):
+            ip("-n", stranger, "addr", "replace", f"10.99.1.{last}/24", "dev", "eth0")
+        done = inside(stranger, sys.executable, "-c", ASKING)
+        assert done.stdout.split() == [str(nft.DNS_CONNECTIONS), "8"], done.stderr
+
+
 async def test_a_tenant_does_not_tell_the_host_its_mtu_towards_others(driver):
     def with_checksum(data: bytes, at: int) -> bytes:
         total = -sum(struct.unpack(f">{len(data) // 2}H", data)) % 0xFFFF

@@ -83,6 +83,8 @@ class ExecService:
         self._helpers.check(project, name)
         if any("\0" in text for text in (*post.command, *post.environment, *post.environment.values(), post.cwd)):
             raise BadRequestError("Command and environment must not contain NUL characters")
+        if any(not key or "=" in key for key in post.environment):
+            raise BadRequestError('The name of an environment variable must not be empty or contain "="')
         environment = environment_of(record.expanded_config, post)
         spec = spec_to_enter(self._host, record)
         # Whether it is there is found out inside (lxc_helper.go_to): seen from here, HOME could name what is the host's.

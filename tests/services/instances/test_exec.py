@@ -54,6 +54,9 @@ async def test_only_running_instances_run_commands(tmp_path):
         with pytest.raises(BadRequestError, match=r"^Instance is frozen$"):
             commands.prepare("default", "c1", post)
         machine.driver.running["c1"] = RunStatus.RUNNING
+        for key in ("", "A=B"):
+            with pytest.raises(BadRequestError, match="name of an environment variable"):
+                commands.prepare("default", "c1", InstanceExecPost(command=["ls"], environment={key: "x"}))
         spec, request = commands.prepare("default", "c1", post)
         assert spec.volume_dir == machine.volume("c1")
         assert (request.argv, request.cwd, request.width, request.height) == (("ls",), "/root", 100, 40)

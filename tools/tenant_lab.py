@@ -10,6 +10,7 @@ from __future__ import annotations
 
 import os
 import secrets
+import shlex
 import shutil
 import signal
 import subprocess
@@ -30,13 +31,25 @@ from incus_actors.testing.lab.processes import LabMember
 PROJECT = """restricted=true restricted.snapshots=allow restricted.backups=allow restricted.cluster.target=allow
 limits.disk=4GiB limits.memory=2GiB limits.cpu=12 limits.instances=12 limits.processes=6000"""
 PROFILE = "limits.cpu=1 limits.memory=128MiB limits.processes=300"
+#: A neighbour has something to lose: an address from DHCP, a privacy address, and a web server at both
+NEIGHBOUR = (
+    "echo 2 >/proc/sys/net/ipv6/conf/eth0/use_tempaddr; ip link set eth0 down; ip link set eth0 up;"
+    " set -- $(udhcpc -i eth0 -n -q 2>&1 | grep obtained); ip address add $4/24 dev eth0;"
+    " mkdir /www; hostname >/www/index.html; httpd -h /www"
+)
 SLOW_S = 3.0  #: a member that stands still for so long loses its instances (docs/ha.md)
 
 
 def incus(environment: dict[str, str], line: str) -> str:
     """Return what the stock client prints. Raises RuntimeError with its words, subprocess.TimeoutExpired."""
     done = subprocess.run(
-        ["incus", *line.split()], env=environment, input="", capture_output=True, text=True, timeout=120, check=False
+        ["incus", *shlex.split(line)],
+        env=environment,
+        input="",
+        capture_output=True,
+        text=True,
+        timeout=120,
+        check=False,
     )
     if done.returncode:
         raise RuntimeError(f"incus {line}: {done.stderr.strip()}")
@@ -58,6 +71,7 @@ def furnish(lab: LabCluster, operator: Callable[[str], str], tiny: Path) -> None
     operator(f"image import {tiny} --alias tiny --project neighbour")
     for member in lab.members:
         operator(f"launch tiny of-{member.name} --project neighbour --target {member.name} -c user.actors.ha=auto")
+        operator(f"exec of-{member.name} --project neighbour -- sh -ec {shlex.quote(NEIGHBOUR)}")
 
 
 def admit(lab: LabCluster, operator: Callable[[str], str], home: Path) -> None:

@@ -35,7 +35,8 @@ from incus_actors.model.network_values import Network, address_of, items, subnet
 
 with lazy.imports():
     from incus_actors.drivers.networks import dnsmasq, links, lost_tables
-    from incus_actors.drivers.networks.dnsmasq import Dnsmasq, Lease
+    from incus_actors.drivers.networks.claims import claims
+from incus_actors.drivers.networks.dnsmasq import Dnsmasq, Lease
 
 log = logging.getLogger(__name__)
 
@@ -160,6 +161,7 @@ class NetworkDriver:
         table = nft.table_name(self.digest, spec.name)
         counted = nft.connections(table, spec.name, spec.config, nft.connections_share())
         known = nft.owners(table, spec.name, spec.config, leases) + nft.stations(table, spec.name, spec.config)
+        known += claims(table, spec.name, spec.config)
         try:
             await nft.load(known + nft.reserve(table, reserved) + counted)
             self._reserved[spec.name] = reserved

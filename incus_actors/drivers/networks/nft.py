@@ -31,13 +31,14 @@ with lazy.imports():
     from incus_actors.drivers.networks.acls import filter_rules
 
 PREFIX: Final = "incus_actors"
-#: The marks of ARP and IPv4 from nics of tenants on a bridge that others share: this first byte, and three for the bridge. Not every kernel tells
+#: The marks of frames from nics of tenants on a bridge that others share, while their addresses are looked at: this first byte, and three for the bridge. Not every kernel tells
 #: rules on which one a frame has come.
 _STRANGER: Final = 0x69 << 24
 _OF_STRANGER: Final = f"meta mark & 0xff000000 == {hex(_STRANGER)}"
-#: The marks of what else comes from there, until it is counted: this first byte, 18 bits for the project, 6 for one of its lists.
+#: The marks of their packets after that, until they are counted: this first byte, 18 bits for the project, 6 for one of its lists.
 _TENANT: Final = 0x6A << 24
 _OF_TENANT: Final = f"meta mark & 0xff000000 == {hex(_TENANT)}"
+OF_NO_TENANT: Final = f"{_OF_STRANGER} {_OF_TENANT}".replace("==", "!=")
 _LISTS: Final = 64  #: the kernel looks through a whole list for each new connection
 DNS_CONNECTIONS: Final = 5  #: of one project to a bridge's DNS, which serves twenty
 _CONNECTIONS_MAX: Final = Path("/proc/sys/net/netfilter/nf_conntrack_max")
@@ -112,7 +113,7 @@ def _addresses(config: Mapping[str, str]) -> list[Address]:
 
 
 def stranger_on(network: str) -> str:
-    """Return the mark of what a tenant says in ARP and IPv4 on a bridge."""
+    """Return the mark of what a tenant says on a bridge."""
     return hex(_STRANGER | zlib.crc32(network.encode()) & 0xFFFFFF)
 
 

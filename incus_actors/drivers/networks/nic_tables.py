@@ -11,6 +11,7 @@ from typing import Final
 from incus_actors.domain.networks.nic_filters import SHARED
 from incus_actors.domain.networks.nics import parse_rate
 from incus_actors.drivers.networks import nft
+from incus_actors.drivers.networks.claims import claimant
 from incus_actors.drivers.networks.strangers import (
     NA_STATION,
     ONE_REQUEST,
@@ -97,6 +98,7 @@ def filters_of(nic: Nic) -> list[str]:
         ]
     if hwaddr and nic.get(SHARED):
         rules += no_neighbour(hwaddr, nic.get("parent", ""), nic[SHARED])
+        rules.append(claimant(nic.get(PROJECT, "")))
     if SHARED in nic and IFB not in nic:  # it runs since an earlier release
         rules.append(ONE_REQUEST)
     if four:

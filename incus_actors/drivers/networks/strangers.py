@@ -81,7 +81,7 @@ def no_neighbour(hwaddr: str, network: str, addresses: str) -> list[str]:
         f"icmpv6 type {{ {_DISCOVERY} }} @nh,152,16 0xfffe @nh,128,64 != {own} drop",
         # Who probes for an address makes its owner give it up, if he is probing, too
         f"ip6 saddr :: icmpv6 type nd-neighbor-solicit @th,152,16 0xfffe @th,128,64 != {own} drop",
-        f"ether type {{ arp, ip }} meta mark set {nft.stranger_on(network)}",
+        f"ether type {{ arp, ip, ip6 }} meta mark set {nft.stranger_on(network)}",
     ]
     bridge = map(parse_address, items(addresses) if addresses != "none" else ())
     here = [ip_network((int(one), 64), strict=False) for one in bridge if one.version == 6]
@@ -95,5 +95,5 @@ def in_his_own_name(hwaddr: str) -> list[str]:
     return [
         f"ether type ip udp dport 67 ether saddr set {hwaddr}",  # who has lost his lease hears that from DHCP
         f"ether saddr != {hwaddr} drop",
-        "ether type ip meta mark set 0",
+        "ether type { ip, ip6 } meta mark set 0 meta priority set none",
     ]

@@ -121,6 +121,7 @@ async def test_what_changes_is_changed_and_the_rest_stays(driver):
             "heard",
             "given",
             "static",
+            "claimed",
             "untracked",
             "counted",
             "own",

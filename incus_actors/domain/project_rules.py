@@ -132,6 +132,8 @@ def check_restrictions(name: str, project: Config, subject: Subject) -> None:
         problem = _device_problem(project, device) or _address_problem(name, project, subject, device, addressed)
         if not problem and subject.type == "virtual-machine":
             problem = _share_problem(project, device)
+        if not problem and subject.type == "container":
+            problem = _throttle_problem(project, device)
         if problem:
             raise MemberError(
                 f'Invalid device "{device_name}" on {_noun(subject)} "{subject.name}" of project "{name}": {problem}'
@@ -329,6 +331,16 @@ def _share_problem(project: Config, device: Mapping[str, str]) -> str:
         and project.get("restricted.virtual-machines.lowlevel") != "allow"
     ):
         return "A restricted source path can't be shared with a virtual machine: it needs restricted.virtual-machines.lowlevel=allow"
+    return ""
+
+
+def _throttle_problem(project: Config, device: Mapping[str, str]) -> str:
+    """What the kernel holds back of a container, its file system waits for, with everybody in it. QEMU holds back before that."""
+    keys = [key for key in ("limits.max", "limits.read", "limits.write") if device.get(key)]
+    if keys and device.get("type") == "disk" and project.get("restricted.containers.lowlevel") != "allow":
+        return (
+            f'"{keys[0]}" is forbidden, as it can hold up the whole pool: it needs restricted.containers.lowlevel=allow'
+        )
     return ""
 
 

@@ -58,6 +58,9 @@ def _low_level() -> list[Case]:
         project = {"containers.interception": "full"}
         found += [Case(key, _some(one), project=project, of=of) for one in keys if one != "raw.idmap"]
         found.append(Case(key, _some("raw.apparmor"), project={other: "allow"}, of=of, in_profiles=False))
+    for way in ("max", "read", "write"):
+        slow = {"type": "disk", "source": "/tmp", "path": "/x", f"limits.{way}": "1MB"}
+        found.append(Case("containers.lowlevel", device=slow, project={"devices.disk": "allow"}, in_profiles=False))
     limits = {"rtprio": "99", "nice": "40", "nofile": "10:unlimited", "memlock": "unlimited"}
     return found + [Case("containers.lowlevel", {f"limits.kernel.{name}": most}) for name, most in limits.items()]
 

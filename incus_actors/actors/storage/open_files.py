@@ -1,6 +1,6 @@
 """A tenant who keeps files of deleted volumes open keeps their space, which no row counts any more.
 
-Owns what is done about that in restricted projects that limit their disks; used by StorageActor. Must never refuse the deletion of an
+Owns what is done about that in restricted projects that limit their disks; used by StorageActor and the service of volumes. Must never refuse the deletion of an
 instance's volume: that would keep it from leaving its member.
 """
 
@@ -28,6 +28,17 @@ async def delete(host: Host, driver: StorageDriver, volume: VolumeSpec) -> None:
     if volume.kind == "custom" and not await driver.is_freed(volume):
         text = "The volume is deleted, but its space is still taken, and counts for the project until it is free"
         raise MemberError(text, status=409, remedy=_REMEDY)
+
+
+async def check_let_go(host: Host, volume: VolumeSpec) -> None:
+    """Raise MemberError while what a custom volume was before a restore keeps its space: that has one such self at most, by its name and within
+    the size that counts."""
+    driver = host.storage[volume.pool.driver]
+    is_counted = volume.kind == "custom" and limit_of(host, volume) is not None
+    if is_counted and isinstance(driver, FreesLater) and not await driver.is_freed(volume):
+        raise MemberError(
+            f'What volume "{volume.name}" was before its restore still takes space', status=409, remedy=_REMEDY
+        )
 
 
 async def check_room(host: Host, driver: StorageDriver, volume: VolumeSpec) -> None:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import os
+from unittest.mock import AsyncMock
 
 import pytest
 
@@ -13,7 +14,7 @@ from incus_actors.errors import (
     NotFoundError,
 )
 from incus_actors.model.caller import Caller
-from incus_actors.model.volumes import BackupsPost, SnapshotsPost, VolumePut, VolumesPost
+from incus_actors.model.volumes import BackupsPost, SnapshotsPost, VolumePost, VolumePut, VolumesPost
 from incus_actors.services.storage.volume_tools import VolumeAddress
 
 from .volumes_kit import listed, make
@@ -87,6 +88,29 @@ async def test_a_deleted_volume_counts_for_a_tenant_until_its_space_is_free(mach
         await life.create("local", "p", second)
     kept_bytes[0] = 30 << 20
     await life.create("local", "p", second)
+
+
+async def test_a_volume_keeps_size_and_name_while_it_has_an_old_self(machine, monkeypatch):
+    """A tenant restored it three times with a file open, made it small, and wrote into all three."""
+    await in_project(machine, **{"restricted": "true", "restricted.snapshots": "allow", "limits.disk": "30MiB"})
+    life, address, freed = machine.volumes.life, VolumeAddress("local", "p", "custom", "a"), AsyncMock()
+    for name, method in (("delete_counted", AsyncMock()), ("is_freed", freed), ("keeps_within", AsyncMock())):
+        monkeypatch.setattr(machine.host.storage["dir"], name, method, raising=False)
+    await life.create("local", "p", VolumesPost(name="a", config={"size": "20MiB"}))
+    await machine.volumes.snapshots.create(address, SnapshotsPost(name="s"))
+    changes = (
+        lambda: life.update(address, VolumePut(restore="s")),
+        lambda: life.update(address, VolumePut(config={"size": "1MiB"})),
+        lambda: life.rename(address, VolumePost(name="b")),
+    )
+    freed.return_value = False
+    for change in changes:
+        with pytest.raises(MemberError, match="before its restore still takes space"):
+            await change()
+    await life.update(address, VolumePut(config={"size": "20MiB", "user.note": "x"}))
+    freed.return_value = True
+    for change in changes:
+        await change()
 
 
 async def test_a_restricted_project_has_neither_snapshots_nor_backups(machine):

@@ -23,8 +23,9 @@ from incus_actors.actors.runtime.system import ActorSystem
 from incus_actors.actors.storage.growth import check_copies_fit
 from incus_actors.actors.storage.messages import ActivateVolume, ResizeVolume
 from incus_actors.actors.storage.open_files import limit_of
+from incus_actors.consensus.commit import conflict
 from incus_actors.domain.instance_config import DISK_SIZE, parse_size
-from incus_actors.domain.instances import check_hotplug, check_state_kept, root_disk
+from incus_actors.domain.instances import check_hotplug, check_state_kept, expand_devices, is_root_disk, root_disk
 from incus_actors.domain.project_limits import larger
 from incus_actors.drivers.base import DriverError, RunStatus
 from incus_actors.drivers.storage.sizes import own_size
@@ -34,6 +35,7 @@ from incus_actors.state.queries import instances as queries
 from incus_actors.state.queries import plans, projects
 from incus_actors.state.queries.instances import InstanceRecord
 from incus_actors.state.transactions import instances as transactions
+from incus_actors.state.transactions.unchanged import CHANGED
 
 _log = logging.getLogger(__name__)
 
@@ -73,6 +75,7 @@ class Updates:
     async def apply(self, before: InstanceRecord, message: Update) -> None:
         """First the machine, then the rows; when the rows can't be changed, the machine goes back. But more of what its project counts it gets
         after them: what it has used by then it would keep. Raises ApiError."""
+        _check_same_root(before, message)
         devices = {name: dict(device) for name, device in message.devices.items()}
         whole = (message.config, devices)
         change, keys = await nics.with_volatile_change(self._host, self._system(), before, message.change, whole)
@@ -312,6 +315,18 @@ def _noting(record: InstanceRecord) -> Iterator[None]:
         yield
     except ApiError as error:
         _log.warning("instance %s has changed, but not all about that is noted: %s", record.name, error)
+
+
+def _check_same_root(before: InstanceRecord, message: Update) -> None:
+    """Have a change worked out again if a profile has got another root disk since: the instance's may have followed, and would go back."""
+    now = {layer.name: layer for layer in before.layers}
+    devices = message.change.devices
+    then, since = (
+        [device for device in expand_devices(layers, devices).values() if is_root_disk(device)]
+        for layers in (message.layers, [now.get(layer.name, layer) for layer in message.layers])
+    )
+    if then != since:
+        raise conflict(CHANGED)
 
 
 def _root_size(record: InstanceRecord) -> str:

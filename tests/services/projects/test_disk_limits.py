@@ -387,3 +387,23 @@ async def test_a_change_that_is_saved_is_finished_though_its_notes_are_not(machi
         change = InstancePatch(config={"limits.processes": "20"}, devices=root("5MiB"))
         await machine.instances.life.patch("default", "c1", change)
     assert given.call_args.args[0].config["limits.processes"] == "20"
+
+
+async def test_a_change_that_has_waited_does_not_bring_back_the_size_that_a_profile_had(machine, monkeypatch):
+    """A disk was attached while the profile made the root disk small: it was large again, and counted as small."""
+    sql = (
+        "INSERT INTO profiles_devices_config (profile_device_id, key, value)"
+        " SELECT id, 'size', ? FROM profiles_devices WHERE name = 'root' ORDER BY id"
+        " ON CONFLICT (profile_device_id, key) DO UPDATE SET value = excluded.value"
+    )
+    await machine.execute(sql, "10MiB", topic="profiles")
+    await machine.create(source=NOTHING)
+
+    async def meanwhile(*_given) -> None:
+        await machine.execute(sql, "3MiB", topic="profiles")
+
+    monkeypatch.setattr("incus_actors.actors.instances.disks.look", meanwhile)
+    monkeypatch.setattr(machine.storage, "resize_volume", resize := mock.AsyncMock())
+    await machine.instances.life.patch("default", "c1", InstancePatch(config={"user.a": "b"}))
+    assert machine.config("c1")["user.a"] == "b"
+    assert 10 << 20 not in [call.args[1] for call in resize.call_args_list]

@@ -36,7 +36,7 @@ from incus_actors.model.network_values import Network, address_of, items, subnet
 with lazy.imports():
     from incus_actors.drivers.networks import dnsmasq, links, lost_tables
     from incus_actors.drivers.networks.claims import claims
-from incus_actors.drivers.networks.dnsmasq import Dnsmasq, Lease
+    from incus_actors.drivers.networks.dnsmasq import Dnsmasq, Lease
 
 log = logging.getLogger(__name__)
 

@@ -217,14 +217,16 @@ class MembersService:
             present = self.get(name)
             if expect is not None:
                 expect(editable(present))
-            await self._replace(facts, wanted(present), guard)
+            await self._replace(facts, present, wanted(present), guard)
 
         await until_unchanged(attempt)
 
-    async def _replace(self, facts: MemberFacts, put: ClusterMemberPut, guard: Guard) -> None:
+    async def _replace(self, facts: MemberFacts, present: ClusterMember, put: ClusterMemberPut, guard: Guard) -> None:
         raft_roles = {member.id: member.role.value for member in self._consensus.status().configuration.target}
         groups = {group.name for group in queries.groups(self._database)}
-        check_member_put(put, stores_as_voter=raft_roles.get(facts.id) == "voter", groups=groups)
+        # One that is just becoming a voter isn't shown as one yet: who sends back what he saw drops nothing
+        is_voter = raft_roles.get(facts.id) == "voter" and "database" in present.roles
+        check_member_put(put, stores_as_voter=is_voter, groups=groups)
         await self._commit(
             member_transactions.update_member(
                 facts.id,

@@ -49,6 +49,15 @@ async def test_a_member_with_a_full_disk_says_so(pair):
     assert [one.instance_types for one in first.cases.members.candidates()] == [{"container"}, set(both)]
 
 
+async def test_a_member_that_is_just_becoming_a_voter_can_be_changed(pair, monkeypatch):
+    members = pair[0].cases.members
+    with monkeypatch.context() as patched:
+        shown = msgspec.structs.replace(members.get("node1"), roles=["database-standby"])
+        patched.setattr(members, "get", lambda _name: shown)
+        await members.patch("node1", ClusterMemberPatch(config={"user.x": "1"}))
+    assert members.get("node1").config == {"user.x": "1"}
+
+
 async def test_put_replaces_and_reaches_the_other_member(pair):
     first, second = pair
     put = ClusterMemberPut(

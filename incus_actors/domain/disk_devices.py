@@ -70,8 +70,9 @@ _OPTIONS: Final[dict[str, Callable[[str], None]]] = {
 }
 STATE_SIZE_DEFAULT: Final = "500MiB"  #: as in Incus
 DRIVES: Final = ("agent:config", "cloud-init:config")  #: CD-ROMs that virtual machines are given files on
+THROTTLES: Final = ("limits.max", "limits.read", "limits.write")  #: options that slow a disk down
 #: Their texts need no option's name
-_BARE: Final = frozenset(["limits.max", "limits.read", "limits.write", "propagation"])
+_BARE: Final = frozenset([*THROTTLES, "propagation"])
 _CONTAINERS_HAVE_NO: Final = {"io.cache": "IO cache", "io.bus": "IO bus"}
 #: Looked at when an instance is made or starts, never while it runs.
 _INDIFFERENT: Final = ("boot.priority", "initial.", "limits.", "raw.mount.options", "readonly", "size", "size.state")

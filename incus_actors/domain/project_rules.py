@@ -11,6 +11,7 @@ from typing import Final
 from msgspec import Struct
 
 from incus_actors import lazy
+from incus_actors.domain.disk_devices import THROTTLES
 from incus_actors.domain.instances import is_root_disk
 from incus_actors.domain.leases.leases import TARGETS
 from incus_actors.errors import ForbiddenError, MemberError
@@ -336,7 +337,7 @@ def _share_problem(project: Config, device: Mapping[str, str]) -> str:
 
 def _throttle_problem(project: Config, device: Mapping[str, str]) -> str:
     """What the kernel holds back of a container, its file system waits for, with everybody in it. QEMU holds back before that."""
-    keys = [key for key in ("limits.max", "limits.read", "limits.write") if device.get(key)]
+    keys = [key for key in THROTTLES if device.get(key)]
     if keys and device.get("type") == "disk" and project.get("restricted.containers.lowlevel") != "allow":
         return (
             f'"{keys[0]}" is forbidden, as it can hold up the whole pool: it needs restricted.containers.lowlevel=allow'

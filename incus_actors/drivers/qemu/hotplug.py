@@ -110,7 +110,7 @@ async def resize(hypervisor: Hypervisor, spec: InstanceSpec) -> None:
         _note(spec, disks, {**was, "memory": now["memory"], "began": str(began)})
     if was["processors"] != now["processors"]:
         await hypervisor.with_domain(spec.disk_name, lambda domain: _set_processors(domain, spec))
-    _note(spec, disks, {**now, "began": str(began)})
+        _note(spec, disks, {**now, "began": str(began)})
 
 
 async def _set_memory(hypervisor: Hypervisor, spec: InstanceSpec, was_mib: int, mib: int) -> None:

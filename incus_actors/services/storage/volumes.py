@@ -351,7 +351,7 @@ class VolumeService:
         """Give a volume another name within its pool; disks of instances follow. Raises ConflictError, MemberError."""
         tools = self._tools
         await check_let_go(tools.host, tools.spec(self.check_move(address, post, caller)))
-        row = self.check_move(address, post, caller)
+        row = self.check_move(address, post, caller)  # again: that may have waited for seconds
         await tools.host.check_new(replace(tools.spec(row), name=post.name))
         with tools.plans.new("volume.rename", row.id, {NAME: post.name}) as plan:
             with tools.leaving(row):

@@ -139,23 +139,27 @@ def counters(layout: CgroupLayout, path: str) -> Counters:
     processes = read_int(f"{pids}/pids.current") if pids else -1
     if "memory" in layout.v1:
         memory = f"{layout.v1['memory']}/{path}"
-        limit = read_int(f"{memory}/memory.limit_in_bytes", 0)
         usage = read_int(f"{memory}/memory.usage_in_bytes")
         peak = read_int(f"{memory}/memory.max_usage_in_bytes")
         with_swap = read_int(f"{memory}/memory.memsw.usage_in_bytes")
         swap_peak = read_int(f"{memory}/memory.memsw.max_usage_in_bytes")
         swap = max(0, with_swap - usage) if with_swap >= 0 else -1
         swap_peak = max(0, swap_peak - peak) if swap_peak >= 0 else -1
-        limit = 0 if limit >= _V1_NO_LIMIT_BYTES else limit
     elif memory_dir := layout.directory("memory", path):
-        limit = read_int(f"{memory_dir}/memory.max", 0)
         usage = read_int(f"{memory_dir}/memory.current")
         peak = read_int(f"{memory_dir}/memory.peak")
         swap = read_int(f"{memory_dir}/memory.swap.current")
         swap_peak = read_int(f"{memory_dir}/memory.swap.peak")
     else:
-        limit, usage, peak, swap, swap_peak = 0, -1, -1, -1, -1
-    return Counters(processes, usage, peak, limit, swap, swap_peak, _cpu_ns(layout, path))
+        usage, peak, swap, swap_peak = -1, -1, -1, -1
+    return Counters(processes, usage, peak, memory_limit(layout, path), swap, swap_peak, _cpu_ns(layout, path))
+
+
+def memory_limit(layout: CgroupLayout, path: str) -> int:
+    """Return the hard limit of a group in bytes, 0 without one."""
+    root = layout.v1.get("memory", layout.v2)
+    limit = read_int(f"{root}/{path}/{memory_limit_file(layout)}", 0) if root else 0
+    return 0 if limit >= _V1_NO_LIMIT_BYTES else limit
 
 
 def memory_limit_file(layout: CgroupLayout) -> str:

@@ -40,7 +40,7 @@ cgroup2 /c/unified cgroup2 rw 0 0
 
 
 def lease_groups(layout: cgroups.CgroupLayout, parent: str, directory: Path) -> LeaseGroups:
-    host = SimpleNamespace(layout=layout, parent=parent, lxc_path=directory, projects=ProjectGroups(layout, parent))
+    host = SimpleNamespace(layout=layout, parent=parent, lxc_path=directory, projects=ProjectGroups(layout, parent, {}))
     return LeaseGroups(host)  # type: ignore[arg-type]
 
 

@@ -49,7 +49,7 @@ from incus_actors.tasks import spawn
 with lazy.imports():
     from incus_actors.drivers.exec_session import HelperExecSession
     from incus_actors.drivers.forks import Forks
-    from incus_actors.drivers.limits import changed_files, limit_files
+    from incus_actors.drivers.limits import limit_files
     from incus_actors.drivers.lxc import access as lxc_access
     from incus_actors.drivers.lxc import devices as lxc_devices
     from incus_actors.drivers.lxc import disks as lxc_disks
@@ -70,7 +70,7 @@ class LxcDriver:
         self._host = LxcHost(directory)
         self.leases = LeaseGroups(self._host)
         self._helper = NetworkHelper() if helper is None else helper
-        self._running: dict[Path, RunningContainer] = {}
+        self._running = self._host.running
         self._rebooting: dict[Path, tuple[RunningContainer, asyncio.Task[None]]] = {}
         self._leaving: dict[Path, asyncio.Task[None]] = {}  #: containers that have ended, and are being tidied up after
         self._extension = liblxc.extension_directory()
@@ -132,7 +132,7 @@ class LxcDriver:
 
     async def _start(self, spec: InstanceSpec) -> RunningContainer:
         items, given = await self._starter.configuration(spec)
-        with self._host.starting(spec):
+        async with self._host.starting(spec):
             pid = await self._starter.run(spec, items)
             running = self._adopt(spec, pid)
             if running is None:
@@ -142,7 +142,7 @@ class LxcDriver:
                 cgroups.bound(self._host.layout, running.group)
             lxc_disks.note_started(given)
             try:
-                await self._host.projects.limit(spec)
+                await self._host.projects.grow(spec)  # in version 2 a new group could take no limit before
                 await throttles.apply(self._host.layout, running.group, {}, await on_pool(throttles.wanted, spec))
                 await lxc_devices.begun(spec, running.init.pid)
             except DriverError:
@@ -224,16 +224,9 @@ class LxcDriver:
 
     async def _apply_limits(self, spec: InstanceSpec, running: RunningContainer) -> None:
         await load_modules(spec.config.get("linux.kernel_modules", ""))
-        files = changed_files(running.spec.config, spec.config, self._host.machine(), spec.disk_name)
         old, new = await on_pool(throttles.wanted, running.spec), await on_pool(throttles.wanted, spec)
-        try:
-            await self._host.write_limits(running, files)
-        except (OSError, DriverError) as error:
-            log.warning("%s: its limits can't be written: %s", spec.name, error)
-            await self._host.take_limits_back(running, spec)
-            raise DriverError("setting cgroup item for the container failed") from error
+        await self._host.change_limits(running, spec)
         running.spec = spec  # if the rest fails, the way back begins here
-        await self._host.projects.limit(spec)
         await throttles.apply(self._host.layout, running.group, old, new)
 
     async def update_devices(self, spec: InstanceSpec) -> None:
@@ -373,6 +366,7 @@ class LxcDriver:
             running.release()
             await self._consoles.end(running.spec.instance_dir)
         self._running.clear()
+        await self._host.projects.close()
         await self._files.end_all()
         await self._forks.close()
         await self._helper.close()
@@ -396,6 +390,7 @@ class LxcDriver:
         running = RunningContainer.adopt(spec, self._host.group(spec), pid, self._container_ended)
         if running is not None:
             self._running[spec.instance_dir] = running
+            self._host.projects.shrink_soon(spec.project)  # another may have ended while no daemon ran
         return running
 
     def _container_ended(self, running: RunningContainer) -> None:
@@ -403,6 +398,7 @@ class LxcDriver:
         path = running.spec.instance_dir
         if self._running.get(path) is running:
             del self._running[path]
+        self._host.projects.shrink_soon(running.spec.project)
         if running.stops:  # not left to who stops it: he may give up at this very moment
             self._leaving[path] = spawn(self._leave(running.spec), name=f"what {running.spec.name} leaves")
         elif (path / liblxc.REBOOT_MARKER).exists():

@@ -14,7 +14,7 @@ import re
 import signal
 import subprocess
 import time
-from collections.abc import AsyncIterator, Iterator, Mapping
+from collections.abc import AsyncIterator, Mapping
 from itertools import product
 from pathlib import Path
 
@@ -65,7 +65,8 @@ class LxcHost:
         self.lxc_path = run_directory(directory)
         self.parent = f"incus-actors-{self.lxc_path.name}"  # several daemons on one machine must not meet
         self.layout = cgroups.detect()
-        self.projects = ProjectGroups(self.layout, self.parent)
+        self.running: dict[Path, RunningContainer] = {}  #: by their directories
+        self.projects = ProjectGroups(self.layout, self.parent, self.running)
         self.owners = RootfsOwners()
         self.starts: list[Path] = []  #: the directories of the instances that start just now
 
@@ -174,14 +175,15 @@ class LxcHost:
                 finally:
                     running.still = False  # also if we are cancelled here
 
-    @contextlib.contextmanager
-    def starting(self, spec: InstanceSpec) -> Iterator[None]:
-        """Make what instances share, and keep it while one of them starts: the end of another must not remove it."""
+    @contextlib.asynccontextmanager
+    async def starting(self, spec: InstanceSpec) -> AsyncIterator[None]:
+        """Make what instances share, and keep it while one of them starts: the end of another must not remove it. Raises DriverError."""
         self.starts.append(spec.instance_dir)
         try:
             self.lxc_path.mkdir(mode=0o711, parents=True, exist_ok=True)
             self.lxc_path.chmod(0o711)  # as liblxc makes it, root of an unprivileged instance could not pass
-            yield
+            async with self.projects.room_for(spec):
+                yield
         finally:
             self.starts.remove(spec.instance_dir)
 
@@ -217,7 +219,6 @@ class LxcHost:
     async def facts(self, spec: InstanceSpec) -> LxcMachine:
         """Return what the configuration of this instance depends on."""
         idmapped_mounts = not spec.privileged and await self.owners.idmapped_mounts(spec.volume_dir)
-        await self.projects.limit(spec)
         self.projects.make(spec)
         group = self.group(spec)
         return LxcMachine(
@@ -265,12 +266,12 @@ class LxcHost:
             return None
         group = self._files_group(spec)
         directory = self.layout.directory("memory", group)
-        limit = cgroups.counters(self.layout, self.group(spec)).memory_limit_bytes
+        limit = cgroups.memory_limit(self.layout, self.group(spec))
         if directory is None or not limit:
             return None
         try:
             directory.mkdir(exist_ok=True)
-            if not cgroups.counters(self.layout, group).memory_limit_bytes:  # it is new
+            if not cgroups.memory_limit(self.layout, group):  # it is new
                 (directory / cgroups.memory_limit_file(self.layout)).write_text(str(limit))
         except OSError as error:
             raise DriverError(f"The memory for the files of {spec.name} can't be limited: {error}") from error
@@ -301,7 +302,18 @@ class LxcHost:
                 raise DriverError("files that were pushed into its memory need more")
         await cgroups.write_limits(self.layout, running.group, files)
 
-    async def take_limits_back(self, running: RunningContainer, refused: InstanceSpec) -> None:
+    async def change_limits(self, running: RunningContainer, spec: InstanceSpec) -> None:
+        """Give a running container the limits of `spec`, or leave it its own. Raises DriverError."""
+        files = changed_files(running.spec.config, spec.config, self.machine(), spec.disk_name)
+        async with self.projects.room_for(spec):
+            try:
+                await self.write_limits(running, files)
+            except (OSError, DriverError) as error:
+                log.warning("%s: its limits can't be written: %s", spec.name, error)
+                await self._take_limits_back(running, spec)
+                raise DriverError("setting cgroup item for the container failed") from error
+
+    async def _take_limits_back(self, running: RunningContainer, refused: InstanceSpec) -> None:
         """Give a running container the limits that it had before some of `refused` were written. Each by itself: the one that the kernel has
         refused may be refused again."""
         files = changed_files(refused.config, running.spec.config, self.machine(), refused.disk_name)

@@ -20,7 +20,9 @@ from incus_actors.drivers.base import (
     IdMapEntry,
     InstanceBusyError,
     InstanceSpec,
+    RunStatus,
 )
+from incus_actors.drivers.lxc import project_groups
 from incus_actors.errors import BadRequestError
 
 pytestmark = pytest.mark.real
@@ -236,7 +238,7 @@ async def test_memory_that_outlives_its_container_counts_for_the_project(lxc_mac
         await driver.start(spec)
         assert (await lxc_machine.run(spec, *fill))[0] == 0, "the limit follows the project's"
     for tcp in Path("/sys/fs/cgroup/memory", driver._host.parent).glob("p-default/*.tcp.limit_in_bytes"):  # type: ignore[attr-defined]
-        assert int(tcp.read_text()) == 96 << 20
+        assert int(tcp.read_text()) == (48 << 20) + project_groups.BESIDE_BYTES
     await driver.close()
     assert await driver.recover([earlier, spec]) == [earlier, spec]
     await driver.stop(spec, force=True)
@@ -247,6 +249,34 @@ async def test_memory_that_outlives_its_container_counts_for_the_project(lxc_mac
     await driver.stop(earlier, force=True)
     await driver.delete(earlier)
     assert groups_naming(driver._host.parent) == []  # type: ignore[attr-defined]
+
+
+@pytest.mark.parametrize("is_kept", [False, True])
+async def test_a_project_has_the_memory_of_its_running_containers(
+    lxc_machine: Machine, monkeypatch: pytest.MonkeyPatch, is_kept: bool
+) -> None:
+    """With the project's whole limit on each member, a tenant had 4,800 MiB of 2 GiB."""
+    monkeypatch.setattr(project_groups, "SHRINK_AFTER_S", 0.3)
+    driver, layout = lxc_machine.driver, cgroups.detect()
+    giver, holder = [
+        replace(await lxc_machine.create(name, limits_memory="16MiB"), project_memory_bytes=1 << 30)
+        for name in ("g1-giver", "g1-holder")
+    ]
+
+    def limit_mib() -> int:
+        return (cgroups.memory_limit(layout, f"{driver._host.parent}/p-default") - project_groups.BESIDE_BYTES) >> 20  # type: ignore[attr-defined]
+
+    state = await driver.start(giver)
+    await driver.start(holder)
+    assert limit_mib() == 32
+    await driver.apply_limits(replace(giver, config={**giver.config, "limits.memory": "128MiB"}))
+    fill = "mount -t tmpfs none /mnt && dd if=/dev/zero of=/mnt/gift bs=1M count=100"
+    assert (await lxc_machine.run(giver, "sh", "-c", fill))[0] == 0
+    with Path(f"/proc/{state.init_pid}/root/mnt/gift").open("rb") if is_kept else contextlib.nullcontext():
+        await driver.freeze(holder)
+        await driver.stop(giver, force=True)
+        await until(lambda: driver.status(holder) is RunStatus.STOPPED if is_kept else limit_mib() == 16)
+    assert (driver.status(holder) is RunStatus.STOPPED) == is_kept
 
 
 @pytest.mark.parametrize("nesting", ["false", "true"])

@@ -61,7 +61,7 @@ class Kernel:
         self.guard: program.Guard | None = None
         self._alarm: asyncio.TimerHandle | None = None
         self.parent, self.layout, self.lxc_path = "incus", _Layout(), directory  # LxcHost, as LeaseGroups needs it
-        self.projects = ProjectGroups(cast("CgroupLayout", self.layout), self.parent)
+        self.projects = ProjectGroups(cast("CgroupLayout", self.layout), self.parent, {})
         directory.mkdir(parents=True)
 
     def is_frozen(self, group: str) -> bool:

@@ -42,6 +42,8 @@ BLOCK = 512
 AT_ONCE = 1 << 18
 DISK = "rootfs.img"  #: of a virtual machine, in an archive that holds everything
 DISK_BYTES_MAX = 1 << 44
+PATH_BYTES_MAX, NAME_BYTES_MAX = 4095, 255  #: what the kernel takes
+TARGET_BYTES = 512  #: unsquashfs goes by whole paths: room for the directory that it fills
 SQUASHFS_ROOT = "squashfs-root/"  #: what unsquashfs writes before each name
 
 
@@ -150,6 +152,7 @@ class Archive:
         shown = entry.name.encode("utf-8", "replace").decode()
         if ".." in entry.name.split("/") or "\0" in entry.name:
             raise InvalidImageError(f'Invalid image: entry "{shown}" leaves the archive')
+        check_length(entry.name.encode("utf-8", "surrogateescape"))
         name = posixpath.normpath(entry.name.lstrip("/") or ".")
         if entry.name.startswith(tuple(f"{root}{self.inside}dev/" for root in ("", "./", "/"))):
             return  # the unpacker leaves out just these names (unpack.py): an instance gets its /dev when it starts
@@ -204,6 +207,13 @@ class Archive:
                 raise InvalidImageError(f'Invalid image: hard link "{shown}" leaves the root file system')
         elif not (entry.isreg() or entry.isdir() or entry.isfifo()):
             raise InvalidImageError(f'Invalid image: entry "{shown}" has an unknown type')
+
+
+def check_length(path: bytes, most_bytes: int = PATH_BYTES_MAX) -> None:
+    """Raise InvalidImageError for a path that no unpacker could make."""
+    if len(path) > NAME_BYTES_MAX and (len(path) > most_bytes or max(map(len, path.split(b"/"))) > NAME_BYTES_MAX):
+        shown = path[:80].decode(errors="replace")
+        raise InvalidImageError(f'Invalid image: the path "{shown}…" is too long to be unpacked')
 
 
 def link_target(entry: tarfile.TarInfo) -> str:
@@ -274,7 +284,10 @@ def squashfs_entries(path: str) -> Iterator[str]:
             ["unsquashfs", "-lln", path], stdout=subprocess.PIPE, stderr=subprocess.DEVNULL, text=True, errors="replace"
         ) as process:
             assert process.stdout is not None
-            yield from process.stdout
+            for line in process.stdout:
+                name = line.rstrip("\n").partition(SQUASHFS_ROOT)[2].partition(" -> ")[0]
+                check_length(name.replace("\ufffd", "?").encode(), PATH_BYTES_MAX - TARGET_BYTES)
+                yield line
     except FileNotFoundError:
         raise InvalidImageError("unsquashfs is not installed on this server") from None
     if process.returncode != 0:

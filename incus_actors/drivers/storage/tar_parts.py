@@ -22,6 +22,7 @@ _MORE_BYTES_MAX: Final = 1 << 20  #: of all that says more than a header can: GN
 _HEADERS_MAX: Final = 16  #: of one entry; programs write up to four
 _RECORDS_MAX: Final = 10_000  #: of one entry. No file of Linux can have as many extended attributes
 _LONG_BYTES: Final = 16 << 10  #: headers that take the event loop for long
+_PATH_BYTES_MAX: Final = 4095  #: what the kernel takes
 _DIGITS_MAX: Final = 20
 _SAYS_MORE: Final = b"xgLK"
 _WITHOUT_BYTES: Final = b"123456"  #: links, devices and directories have no bytes, whatever their size says
@@ -175,9 +176,18 @@ def _cut(data: bytearray, begin: int, end: int) -> bytes:
         return bytes(piece)
 
 
+def _check_length(name: bytes) -> None:
+    """tar packs paths of any length, but doesn't unpack them."""
+    if len(name) > _PATH_BYTES_MAX:
+        raise DriverError(
+            f"The path {name[:80].decode(errors='replace') + '…'!r} is too long to be unpacked again",
+            remedy="move or remove what lies so deep, and leave out snapshots that have it",
+        )
+
+
 async def without_end(chunks: AsyncIterator[bytes]) -> AsyncGenerator[bytes, None]:
-    """Yield a tar up to its end mark. Raises DriverError, and what `chunks` raises."""
-    async with aclosing(grouped(chunks, lambda _name: None)) as pieces:
+    """Yield a tar up to its end mark. Raises DriverError, also if it could not be unpacked, and what `chunks` raises."""
+    async with aclosing(grouped(chunks, _check_length)) as pieces:
         async for _, piece in pieces:
             yield piece
     async for _ in chunks:  # only behind its last zeros does its maker say that it isn't whole

@@ -133,6 +133,13 @@ async def test_disks_of_virtual_machines(tmp_path: Path, head: bytes, reason: st
 
 
 @pytest.mark.skipif(shutil.which("mksquashfs") is None, reason="needs squashfs-tools")
+async def test_a_squashfs_that_is_too_deep_to_be_unpacked(tmp_path: Path) -> None:
+    tar = Builder().file("rootfs/" + f"{'d' * 200}/" * 21 + "x").write(tmp_path / "tar")
+    subprocess.run(["sqfstar", tmp_path / "image"], input=tar.read_bytes(), check=True, capture_output=True)
+    with pytest.raises(BadRequestError, match="too long to be unpacked"):
+        await validate(tmp_path / "image", None)
+
+
 async def test_squashfs(tmp_path: Path) -> None:
     tree = tmp_path / "tree"
     (tree / "bin").mkdir(parents=True)
@@ -178,6 +185,8 @@ EVIL: dict[str, tuple[Callable[[], Builder], str]] = {
         ),
         "missing metadata.yaml",
     ),
+    "long path": (lambda: Builder().file("rootfs/" + "directory/" * 410 + "x"), "too long to be unpacked"),
+    "long name": (lambda: Builder().file("rootfs/" + "x" * 256), "too long to be unpacked"),
     "dot dot": (lambda: Builder().file("rootfs/../../etc/passwd"), "leaves the archive"),
     "dot dot alone": (lambda: Builder().entry("..", tarfile.DIRTYPE), "leaves the archive"),
     "block device": (lambda: Builder().entry("rootfs/sda", tarfile.BLKTYPE, numbers=(8, 0)), "is a device node"),

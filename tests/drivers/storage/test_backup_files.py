@@ -116,6 +116,13 @@ async def test_large_files_and_zeros_inside_do_not_confuse(tmp_path):
                 pass
 
 
+async def test_a_tree_that_could_not_be_unpacked_again_is_no_backup(tmp_path, tree):
+    subprocess.run(["mkdir", "-p", f"{'d' * 200}/" * 21], cwd=tree, check=True)
+    with pytest.raises(DriverError, match="too long to be unpacked again"):
+        await write_archive(tmp_path / "backup", [TreeItem(tar_of(tree, prefix="backup/volume"))], "gzip")
+    assert list(tmp_path.iterdir()) == [tree]
+
+
 async def test_a_tree_of_which_tar_could_not_read_all_is_no_backup(tmp_path, tree):
     """It ends its archive as always, and fails afterwards."""
     with pytest.raises(DriverError, match="missing"):

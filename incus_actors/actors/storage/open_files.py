@@ -32,7 +32,7 @@ async def delete(host: Host, driver: StorageDriver, volume: VolumeSpec) -> None:
 
 async def check_let_go(host: Host, volume: VolumeSpec) -> None:
     """Raise MemberError while what a custom volume was before a restore keeps its space: that has one such self at most, by its name and within
-    the size that counts."""
+    the size that counts. Asked before a plan begins: in the middle of one a refusal would leave it half done."""
     driver = host.storage[volume.pool.driver]
     is_counted = volume.kind == "custom" and limit_of(host, volume) is not None
     if is_counted and isinstance(driver, FreesLater) and not await driver.is_freed(volume):

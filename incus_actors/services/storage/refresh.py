@@ -18,6 +18,7 @@ from typing import Any, Protocol, TypeVar
 from incus_actors.actors.host import Host
 from incus_actors.actors.instances.disks import reading, spec_of
 from incus_actors.actors.storage.messages import Bring
+from incus_actors.actors.storage.open_files import check_let_go
 from incus_actors.actors.storage.plans import SNAPSHOTS, Refresh
 from incus_actors.drivers import rsync
 from incus_actors.drivers.rsync import Wire
@@ -225,6 +226,7 @@ class VolumeRefreshService:
         self._tools.check_idle(now)
         self._tools.check_stays(now)
         with self._tools.replacing(now, "refresh"):
+            await check_let_go(self._tools.host, self._tools.spec(now))  # one that fails is undone by a restore
             await self._refresh(now, snapshots, bring)
 
     async def _refresh(

@@ -98,9 +98,11 @@ async def test_a_volume_keeps_size_and_name_while_it_has_an_old_self(machine, mo
         monkeypatch.setattr(machine.host.storage["dir"], name, method, raising=False)
     await life.create("local", "p", VolumesPost(name="a", config={"size": "20MiB"}))
     await machine.volumes.snapshots.create(address, SnapshotsPost(name="s"))
+    refreshes = machine.volumes.refreshes
     changes = (
         lambda: life.update(address, VolumePut(restore="s")),
         lambda: life.update(address, VolumePut(config={"size": "1MiB"})),
+        lambda: refreshes.refresh(refreshes.existing("local", "p", "a"), None, AsyncMock()),
         lambda: life.rename(address, VolumePost(name="b")),
     )
     freed.return_value = False

@@ -92,3 +92,16 @@ class Consoles:
 async def end_access(helpers: FileHelpers, consoles: Consoles, instance_dir: Path) -> None:
     """End what clients have open of a container that has stopped: its volume must be free."""
     await asyncio.gather(helpers.end(instance_dir), consoles.end(instance_dir))
+
+
+def check_ids(running: RunningContainer, request: ExecRequest) -> None:
+    """Raise BadRequestError for a command whose user or group the container can't have: liblxc would end it without a word."""
+    for kind, wanted in (("uid", request.uid), ("gid", request.gid)):
+        if not wanted:
+            continue
+        try:
+            lines = Path(f"/proc/{running.init.pid}/{kind}_map").read_text().splitlines()
+        except OSError as error:
+            raise BadRequestError("The instance is stopping") from error
+        if not any(0 <= wanted - int(first) < int(count) for first, _, count in map(str.split, lines)):
+            raise BadRequestError(f"There is no {kind} {wanted} in the id map of the instance")

@@ -269,6 +269,7 @@ class LxcDriver:
             raise BadRequestError("Instance is not running")
         if self._host.is_paused(running):
             raise BadRequestError("Instance is frozen")
+        lxc_access.check_ids(running, request)
         fields = [("name", spec.disk_name), ("path", str(self._host.lxc_path))]
         fields += [("limit", f"{name}={value}") for name, value in process_limits(running.spec.config)]
         fields += [("group", str(group))] if (group := self._host.files_memory(spec)) else []

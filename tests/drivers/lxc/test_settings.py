@@ -304,3 +304,11 @@ async def test_a_tenant_pays_for_the_input_that_a_command_keeps(lxc_machine: Mac
     pipes = {link.readlink() for link in Path(f"/proc/{writer}/fd").iterdir()}
     assert Path(f"/proc/{session.pid}/fd/0").readlink() in pipes  # type: ignore[attr-defined]
     await session.close()
+
+
+async def test_a_command_of_a_user_that_cannot_exist_is_refused(lxc_machine: Machine) -> None:
+    spec = await lxc_machine.create("g1-nobody")
+    await lxc_machine.driver.start(spec)
+    for request in (ExecRequest(["true"], uid=4_000_000_000), ExecRequest(["true"], gid=4_000_000_000)):
+        with pytest.raises(BadRequestError, match="id 4000000000 in the id map"):
+            await lxc_machine.driver.exec(spec, request)

@@ -171,9 +171,13 @@ async def test_a_session_ends_with_the_instance(machine):
     assert await helper.reader.read() == b""
 
 
-async def opened(helper, path):
-    """Open a path for reading over SFTP; return the answer's packet."""
-    body = struct.pack(">BII", 3, 1, len(path)) + path + struct.pack(">II", 1, 0)
+async def opened(helper, path, flags=1):
+    """Open a path over SFTP, for reading unless `flags` say otherwise; return the answer's packet."""
+    return await answer(helper, 3, struct.pack(">I", len(path)) + path + struct.pack(">II", flags, 0))
+
+
+async def answer(helper, kind, fields):
+    body = struct.pack(">BI", kind, 1) + fields
     helper.writer.write(struct.pack(">I", len(body)) + body)
     size = int.from_bytes(await helper.reader.readexactly(4), "big")
     return await helper.reader.readexactly(size)
@@ -226,9 +230,14 @@ async def test_a_push_that_does_not_fit_says_so_and_ends(lxc_machine):
 
     new = NewFile("/m/f")
     helper = await lxc_machine.driver.files(spec, "put", new_fields(new))
-    with pytest.raises(DriverError, match="no space left on device"):
+    with pytest.raises(DriverError, match=r"no space left on device \(the file is incomplete"):
         await file_access.write(helper, new, endless())
     await helper.close()
+    session = await lxc_machine.driver.files(spec, "sftp")
+    await session.ask()
+    handle = (await opened(session, b"/m/f", flags=2))[5:]
+    assert b"the file is incomplete" in await answer(session, 6, handle + struct.pack(">QI", 1 << 20, 1) + b"x")
+    await session.close()
 
 
 async def test_an_owner_that_the_instance_has_not_changes_nothing(lxc_machine):

@@ -223,9 +223,12 @@ def put(control: socket.socket, one: dict[str, str]) -> None:
             path, os.O_WRONLY | os.O_CREAT | flags, int(one["mode"] or "644", 8) & 0o644
         )
         send(control.fileno(), ready="1")
-        while data := control.recv(CHUNK_BYTES):
-            while data:
-                data = data[os.write(descriptor, data) :]
+        try:
+            while data := control.recv(CHUNK_BYTES):
+                while data:
+                    data = data[os.write(descriptor, data) :]
+        except OSError as error:
+            raise sftp_server.incomplete(error) from None
         os.close(descriptor)
     if owned:
         os.chown(path, uid, gid)

@@ -114,6 +114,13 @@ def open_plain(path: bytes, flags: int, mode: int = 0o644) -> int:
     raise OSError(errno.EINVAL, "neither a file nor a directory")
 
 
+def incomplete(error: OSError) -> OSError:
+    """Return the failure of a write with what it means: files are written in place, as by cp, and an old one is no more."""
+    if error.errno not in (errno.ENOSPC, errno.EDQUOT):
+        return error
+    return OSError(error.errno, f"{error.strerror} (the file is incomplete now: make room, and write it again)")
+
+
 def remove(path: bytes) -> None:
     """Remove a file, a link or an empty directory. Raises OSError."""
     try:
@@ -250,9 +257,12 @@ class Server:
 
     def _write(self, fields: Fields) -> None:
         descriptor, offset, data = self._file(fields), fields.number(8), fields.view()
-        while data:
-            written = os.pwrite(descriptor, data, offset)
-            data, offset = data[written:], offset + written
+        try:
+            while data:
+                written = os.pwrite(descriptor, data, offset)
+                data, offset = data[written:], offset + written
+        except OSError as error:
+            raise incomplete(error) from None
 
     # --- names ---
 

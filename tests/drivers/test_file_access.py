@@ -257,3 +257,12 @@ async def test_a_new_secret_is_closed_while_it_comes(lxc_machine):
     mode = (spec.rootfs / "key").stat().st_mode
     await helper.close()
     assert mode == 0o100600
+
+
+async def test_what_proc_says_is_of_the_instance(lxc_machine):
+    """It answers by the namespaces of who asks: a tenant read the host's name and interfaces."""
+    spec = await lxc_machine.create("f9")
+    await lxc_machine.driver.start(spec)
+    assert (await lxc_machine.run(spec, "sh", "-c", "echo 77 >/proc/sys/net/ipv4/ip_default_ttl"))[0] == 0
+    for path in ("/proc/sys/kernel/hostname", "/proc/sys/net/ipv4/ip_default_ttl", "/proc/1/cgroup"):
+        assert (await read(lxc_machine, spec, path))[1] == (await lxc_machine.run(spec, "cat", path))[1]

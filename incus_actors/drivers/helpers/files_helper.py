@@ -24,6 +24,7 @@ import sftp_server  # type: ignore[import-not-found]
 from conversation import import_nothing, receive, send  # type: ignore[import-not-found]
 
 CLONE_NEWNS, CLONE_NEWUSER = 0x20000, 0x10000000
+OTHER_NAMESPACES = 0x02000000 | 0x04000000 | 0x08000000 | 0x40000000  #: CLONE_NEW: CGROUP, UTS, IPC, NET
 OPEN_TREE, MOUNT_SETATTR = 428, 442  # the same numbers on every architecture
 OPEN_TREE_CLONE, AT_EMPTY_PATH = 1, 0x1000
 ATTR_NOSUID, ATTR_NODEV, ATTR_IDMAP = 2, 4, 0x00100000
@@ -50,7 +51,9 @@ def checked(result: int, what: str) -> int:
 
 def enter_running(pidfd: int, own_users: bool) -> None:
     """Become root of a running instance, with its mounts. A process id could mean another one by now, a pidfd can't."""
-    checked(libc.setns(pidfd, CLONE_NEWNS | (CLONE_NEWUSER if own_users else 0)), "enter the instance")
+    # /proc answers by the namespaces of who asks. Only root may enter one that the instance shares with the host.
+    others = OTHER_NAMESPACES if os.geteuid() == 0 else 0
+    checked(libc.setns(pidfd, CLONE_NEWNS | others | (CLONE_NEWUSER if own_users else 0)), "enter the instance")
     os.close(pidfd)
 
 

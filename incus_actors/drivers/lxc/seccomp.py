@@ -31,7 +31,14 @@ delete_module errno 38
 #: no quota. Data that files share (FICLONE, and copy_file_range) is counted once, but a move writes all of it out. Programs are told that it is no
 #: btrfs: they make directories, and copy the bytes.
 _OWN: Final = f"copy_file_range errno 38\nioctl errno 25 [1,{0x9400},SCMP_CMP_MASKED_EQ,{0xFF00}]\n"
-_CALL = re.compile(r"\[[a-z0-9_]+\]|[a-z0-9_]+( (errno [0-9]{1,4}|kill|trap|log|allow))?( \[[0-9a-zA-Z_,]+\])*")
+#: Denied there, too. The kernel's keys are those of a user of the host, so root of one container can take the keyring of root of another; even
+#: isolated ids are the higher ones of all others. Programs are told that the kernel has no keys.
+_KEY_CALLS: Final = ("add_key", "keyctl", "request_key")
+_KEYS: Final = "".join(f"{call} errno 38\n" for call in _KEY_CALLS)
+_ARCHITECTURES: Final = r"all|x86|x86_64|x32|arm|arm64|ppc|ppc64|ppc64le|s390x?|mips\w*|riscv64|loongarch64"
+_CALL = re.compile(
+    rf"\[({_ARCHITECTURES})\]|[a-z0-9_]+( (errno [0-9]{{1,4}}|kill|trap|log|allow))?( \[[0-9a-zA-Z_,]+\])*"
+)
 _ALLOWED: Final = "security.syscalls.allow"
 _DENY_KEYS: Final = ("security.syscalls.deny", "security.syscalls.deny_compat", "security.syscalls.deny_default")
 
@@ -51,7 +58,7 @@ def policy(config: Mapping[str, str], *, restricted: bool = False) -> str:
         "2\ndenylist\n"
         + default
         + "[all]\n"
-        + (_OWN if restricted else "")
+        + (_OWN + _KEYS if restricted else "")
         + _lines("security.syscalls.deny", config.get("security.syscalls.deny", ""), restricted=restricted)
         + handed
     )
@@ -63,6 +70,6 @@ def _lines(key: str, text: str, *, restricted: bool) -> str:
         if not _CALL.fullmatch(line):
             raise BadRequestError(f"Invalid line in {key}: {line}")
         # It could lift our rules for these
-        if restricted and (call := line.split()[0]) in ("ioctl", "copy_file_range"):
+        if restricted and (call := line.split()[0]) in ("ioctl", "copy_file_range", *_KEY_CALLS):
             raise BadRequestError(f'"{call}" in {key} is forbidden in restricted projects')
     return "".join(f"{line}\n" for line in found)

@@ -274,3 +274,15 @@ def test_a_tenant_can_not_work_out_a_device_that_gets_a_neighbours_interface(tmp
     assert [len(name) for name in names] == [15, 15]
     for passing in (peer_interface, temporary_interface):
         assert passing("plumless") != passing("buckeroo")
+
+
+def test_an_unknown_architecture_of_system_calls() -> None:
+    assert "[x86_64]" in policy({"security.syscalls.deny": "[x86_64]\nmkdir"})
+    with pytest.raises(BadRequestError, match="Invalid line"):
+        policy({"security.syscalls.deny": "[bogus]"})
+
+
+def test_a_tenant_does_not_give_himself_keys() -> None:
+    for key in ("allow", "deny"):
+        with pytest.raises(BadRequestError, match="forbidden in restricted projects"):
+            policy({f"security.syscalls.{key}": "keyctl log"}, restricted=True)

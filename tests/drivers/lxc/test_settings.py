@@ -312,3 +312,39 @@ async def test_a_command_of_a_user_that_cannot_exist_is_refused(lxc_machine: Mac
     for request in (ExecRequest(["true"], uid=4_000_000_000), ExecRequest(["true"], gid=4_000_000_000)):
         with pytest.raises(BadRequestError, match="id 4000000000 in the id map"):
             await lxc_machine.driver.exec(spec, request)
+
+
+#: Without an argument: keep a key, and print its ring. With one: take that ring, and print the key.
+KEYS = r"""
+#include <linux/keyctl.h>
+#include <stdio.h>
+#include <stdlib.h>
+#include <sys/syscall.h>
+#include <unistd.h>
+int main(int count, char **words) {
+    char found[16] = "";
+    if (count == 1) {
+        long key = syscall(SYS_add_key, "user", "password", "secret", 6, KEY_SPEC_USER_KEYRING);
+        printf("%ld", syscall(SYS_keyctl, KEYCTL_GET_KEYRING_ID, KEY_SPEC_USER_KEYRING, 0));
+        return key < 0;
+    }
+    syscall(SYS_keyctl, KEYCTL_LINK, atol(words[1]), KEY_SPEC_SESSION_KEYRING);
+    long key = syscall(SYS_keyctl, KEYCTL_SEARCH, KEY_SPEC_SESSION_KEYRING, "user", "password", 0);
+    syscall(SYS_keyctl, KEYCTL_READ, key, found, 15);
+    printf("%s", found);
+}
+"""
+
+
+async def test_a_tenant_reads_no_keys_of_a_neighbour(lxc_machine: Machine, tmp_path: Path) -> None:
+    """The kernel's keys belong to a user of the host, and containers have the same ones."""
+    subprocess.run(["gcc", "-static", "-xc", "-o", tmp_path / "keys", "-"], input=KEYS, text=True, check=True)
+    owner, other, tenant = [await lxc_machine.create(f"g1-{name}") for name in ("owner", "other", "tenant")]
+    tenant = replace(tenant, restricted=True)
+    for spec in (owner, other, tenant):
+        shutil.copy(tmp_path / "keys", spec.rootfs / "bin")
+        await lxc_machine.driver.start(spec)
+    ring = (await lxc_machine.run(owner, "keys"))[1].decode()
+    assert (await lxc_machine.run(other, "keys", ring))[1] == b"secret"
+    assert (await lxc_machine.run(tenant, "keys", ring))[:2] == (0, b"")
+    assert (await lxc_machine.run(tenant, "keys"))[0] == 1, "nor does he use up their quota"

@@ -298,7 +298,7 @@ async def check_honoured(host: Host, before: InstanceRecord, after: InstanceReco
     for group in _TOGETHER:
         if any(key.startswith(group) and old.get(key) != new.get(key) for key in old.keys() | new.keys()):
             changed.update({key: value for key, value in new.items() if key.startswith(group)})
-    spec = replace(host.status_spec(after), config=changed, devices={})
+    spec = replace(host.status_spec(after), config=changed, devices={}, restricted=host.is_restricted(after.project))
     try:
         host.driver.validate(spec)
         await host.driver.check(spec)

@@ -14,6 +14,7 @@ from pathlib import Path
 from typing import TypeVar
 
 from msgspec import Struct
+from msgspec.structs import replace
 
 from incus_actors.actors.host import STORAGE_PATH, Host, pool_spec, source_of
 from incus_actors.actors.instances import disks
@@ -420,12 +421,9 @@ class InstanceCreator:
                 pool = self._host.pool(root.get("pool", ""))
             except NotFoundError as error:
                 raise NotFoundError(f"Failed loading storage pool: {error}") from None
-            nowhere = Path("/nonexistent")
-            expanded = rules.expand_config(checked.profiles, checked.given)
-            spec = InstanceSpec(
-                post.name, project, nowhere, nowhere, nowhere, config=expanded, devices=devices, type=type_of(post)
-            )
-            self._host.driver.validate(spec)
+            nowhere, expanded = Path("/nonexistent"), rules.expand_config(checked.profiles, checked.given)
+            spec = InstanceSpec(post.name, project, nowhere, nowhere, nowhere, config=expanded, devices=devices)
+            self._host.driver.validate(replace(spec, type=type_of(post), restricted=self._host.is_restricted(project)))
         return pool, spec
 
 

@@ -23,7 +23,7 @@ from incus_actors.actors.runtime.system import ActorSystem
 from incus_actors.actors.storage.growth import check_copies_fit
 from incus_actors.actors.storage.messages import ActivateVolume, ResizeVolume
 from incus_actors.actors.storage.open_files import limit_of
-from incus_actors.consensus.commit import conflict
+from incus_actors.consensus.commit import conflict, until_unchanged
 from incus_actors.domain.instance_config import DISK_SIZE, parse_size
 from incus_actors.domain.instances import check_hotplug, check_state_kept, expand_devices, is_root_disk, root_disk
 from incus_actors.domain.project_limits import larger
@@ -35,7 +35,7 @@ from incus_actors.state.queries import instances as queries
 from incus_actors.state.queries import plans, projects
 from incus_actors.state.queries.instances import InstanceRecord
 from incus_actors.state.transactions import instances as transactions
-from incus_actors.state.transactions.unchanged import CHANGED
+from incus_actors.state.transactions.unchanged import CHANGED, ROOT_SIZE, since_now
 
 _log = logging.getLogger(__name__)
 
@@ -143,7 +143,7 @@ class Updates:
         problem = await self.settle_disk(after) if grows else ""
         if not grows and _root_size(before) != _root_size(after) and self._has_other_size(before):  # it has that now
             with _noting(after):
-                await self._host.commit(transactions.set_keys(before.id, before.node_id, {DISK_SIZE: None}))
+                await self._note_settled(after)
         if running:
             self.profiles.took(first)
             if first != after:
@@ -225,16 +225,28 @@ class Updates:
         if not self._has_other_size(record) or self._is_leaving(record):
             return ""
         try:
-            await check_copies_fit(self._host, record, record)
-            volume = self._host.volume_of(record)
-            size = parse_size(volume.config.get("size") or "0")
-            await self._system().ref(STORAGE_PATH).ask(ResizeVolume(volume, size), deadline_s=60)
-            await check_copies_fit(self._host, record, record)  # as in `_apply`
-            await self._host.commit(transactions.set_keys(record.id, record.node_id, {DISK_SIZE: None}))
+            await until_unchanged(partial(self._settle, record.id))
         except ApiError as error:
             _log.warning("the root disk of instance %s keeps its size: %s", record.name, error)
             return str(error)
         return ""
+
+    async def _settle(self, instance_id: int) -> None:
+        record = self._host.record(instance_id)
+        await check_copies_fit(self._host, record, record)
+        volume = self._host.volume_of(record)
+        size = parse_size(volume.config.get("size") or "0")
+        await self._system().ref(STORAGE_PATH).ask(ResizeVolume(volume, size), deadline_s=60)
+        await check_copies_fit(self._host, record, record)  # as in `_apply`
+        await self._note_settled(record)
+
+    async def _note_settled(self, record: InstanceRecord) -> None:
+        """The root disk has the size of `record`. Conflict CHANGED if a profile says another one by now: the note is about that change, too."""
+        same = since_now(self._host.database(), ROOT_SIZE, record.id)
+        if _root_size(self._host.record(record.id)) != _root_size(record):
+            raise conflict(CHANGED)
+        settled = transactions.set_keys(record.id, record.node_id, {DISK_SIZE: None})
+        await self._host.commit(joined(settled, Transaction((), (same,))))
 
     def _has_other_size(self, record: InstanceRecord) -> bool:
         return DISK_SIZE in queries.volatile(self._host.database(), record.id)

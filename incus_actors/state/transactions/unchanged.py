@@ -26,6 +26,14 @@ INSTANCE: Final = (
     " UNION ALL SELECT 'i', description, ephemeral || '/' || stateful || '/' || architecture FROM instances"
     " WHERE id = ? ORDER BY kind, a, b"
 )
+#: Whatever says how large the root disk of an instance is: its own devices, and those of its profiles.
+ROOT_SIZE: Final = (
+    "SELECT -1 AS layer, d.name AS device, c.value AS size FROM instances_devices d LEFT JOIN instances_devices_config c"
+    " ON c.instance_device_id = d.id AND c.key = 'size' WHERE d.instance_id = ?"
+    " UNION ALL SELECT p.apply_order, d.name, c.value FROM instances_profiles p"
+    " JOIN profiles_devices d ON d.profile_id = p.profile_id LEFT JOIN profiles_devices_config c"
+    " ON c.profile_device_id = d.id AND c.key = 'size' WHERE p.instance_id = ? ORDER BY layer, device, size"
+)
 IMAGE: Final = (
     "SELECT 'i' AS kind, auto_update || '/' || public AS a, IFNULL(expiry_date, '') AS b FROM images WHERE id = ?"
     " UNION ALL SELECT 'p', key, value FROM images_properties WHERE image_id = ?"

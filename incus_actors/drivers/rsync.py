@@ -6,13 +6,16 @@ Incus ones as well. Must never see more of the host than the trees that it works
 
 from __future__ import annotations
 
-from collections.abc import AsyncIterator
+from collections.abc import AsyncIterator, Iterator
+from contextlib import contextmanager
 from pathlib import Path
 from typing import Final, Protocol
 
 from incus_actors.drivers import commands
+from incus_actors.drivers.base import DriverError
 
 VANISHED: Final = 24  #: a file went while it was read, as in every copy of something that is in use
+_PARTIAL: Final = 23
 SILENCE: Final = ("--filter=-x security.selinux",)
 _ACCEPTED: Final = (0, VANISHED)
 _DAY_S: Final = 24 * 3600.0
@@ -53,9 +56,21 @@ async def renew(source: Path, target: Path) -> None:
 
 
 async def _run(*argv: str, within: commands.Within) -> None:
-    try:
+    with _in_words():
         await commands.run(*argv, timeout_s=_DAY_S, within=within)
+
+
+@contextmanager
+def _in_words() -> Iterator[None]:
+    """Who receives hears only that the sender has left something out. A file that has vanished is no failure."""
+    try:
+        yield
     except commands.CommandError as error:
+        if error.code == _PARTIAL and (not error.stderr.strip() or "[sender] opendir" in error.stderr):
+            raise DriverError(
+                "Some files of the source can't be read, such as those in more than 1,000 directories within each other",
+                remedy="remove them, or make a new copy instead of a refresh",
+            ) from error
         if error.code != VANISHED:
             raise
 
@@ -87,7 +102,8 @@ async def receive(target: Path, wire: Wire, *, whole: bool, sums: bool = False, 
 
 
 async def _converse(wire: Wire, *command: str, within: commands.Within) -> None:
-    await commands.converse(_until_end(wire), wire.send, *command, accepted=_ACCEPTED, within=within, done=wire.end)
+    with _in_words():
+        await commands.converse(_until_end(wire), wire.send, *command, accepted=_ACCEPTED, within=within, done=wire.end)
 
 
 async def _until_end(wire: Wire) -> AsyncIterator[bytes]:

@@ -11,6 +11,7 @@ from unittest.mock import AsyncMock
 import pytest
 
 from incus_actors.drivers import rsync
+from incus_actors.drivers.base import DriverError
 
 
 async def test_its_memory_has_an_end(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -35,3 +36,10 @@ async def test_links_are_parted_and_sockets_get_their_rights(tmp_path: Path) -> 
     await rsync.renew(source, target)
     assert [(target / name).stat().st_nlink for name in "abc"] == [2, 2, 1]
     assert stat.S_IMODE((target / "socket").stat().st_mode) == 0o666
+
+
+async def test_what_the_sender_has_left_out_is_said_in_words(tmp_path, monkeypatch):
+    """A real tree that is too deep for it takes rsync 20 s."""
+    monkeypatch.setattr(rsync, "_TIDY", ("sh", "-c", "exit 23"))
+    with pytest.raises(DriverError, match=r"^Some files of the source can't be read"):
+        await rsync.renew(tmp_path, tmp_path)

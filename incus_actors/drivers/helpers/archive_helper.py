@@ -18,6 +18,7 @@ from typing import IO, Any
 
 sys.path.insert(0, os.path.dirname(__file__))  # noqa: PTH120
 from conversation import receive, send_fields  # type: ignore[import-not-found]
+from storage.tar_reading import Entry, Tail  # type: ignore[import-not-found]
 
 Fields = list[tuple[str, str]]
 
@@ -49,26 +50,6 @@ SQUASHFS_ROOT = "squashfs-root/"  #: what unsquashfs writes before each name
 
 class InvalidImageError(Exception):
     """What the user reads."""
-
-
-class Tail:
-    """A stream that counts, and remembers where its zeros began: a good tar ends in zeros, a bomb never ends."""
-
-    def __init__(self, source: IO[bytes], check: Any) -> None:
-        self.source = source
-        self.zeros_from = 0
-        self.total = 0
-        self.check = check
-
-    def read(self, size: int) -> bytes:
-        """Return up to `size` bytes."""
-        data = self.source.read(size)
-        if data:
-            if filled := len(data.rstrip(b"\0")):
-                self.zeros_from = self.total + filled
-            self.total += len(data)
-            self.check(self.total)
-        return data
 
 
 class Archive:
@@ -119,9 +100,10 @@ class Archive:
         tail = Tail(stream, self.check_size)
         try:
             with tarfile.open(
-                fileobj=tail, mode="r|", bufsize=AT_ONCE, encoding="utf-8", errors="surrogateescape"
-            ) as archive:  # type: ignore[call-overload]
+                fileobj=tail, mode="r|", bufsize=AT_ONCE, encoding="utf-8", errors="surrogateescape", tarinfo=Entry
+            ) as archive:
                 for entry in archive:
+                    entry.name = entry.pax_headers.get("GNU.sparse.name", entry.name)  # for tar it counts before "path"
                     self.check(entry)
                     if len(self.names) > self.limits["entries_max"]:
                         raise InvalidImageError("Invalid image: it has too many entries")
@@ -131,7 +113,7 @@ class Archive:
                     elif name == DISK and entry.isreg():
                         content = archive.extractfile(entry)
                         self.disk = b"" if content is None else content.read(BLOCK)
-                    archive.members.clear()
+                    archive.members.clear()  # type: ignore[attr-defined]
         except (tarfile.TarError, EOFError, ValueError, OverflowError):
             raise InvalidImageError("Invalid image: the archive is broken or truncated") from None
         while tail.read(AT_ONCE):

@@ -46,6 +46,8 @@ async def pack(volume: Path, metadata: Mapping[str, Any], algorithm: str, beside
         if makes_squashfs:
             packer = ["sqfstar", "-quiet", "-no-progress", "-comp", "zstd", str(work / SQUASHFS)]
             command.append("--pax-option=delete=mtime")  # sqfstar ends at a time that a squashfs can't hold
+        else:
+            command.append("--sparse")  # sqfstar finds holes by itself, and fails at those of tar
         bases = await on_pool(RootfsOwners().on_disk, volume)
         if makes_squashfs or bases != (0, 0):
             acls = (*map(str, (*bases, IDS)), "lost" if makes_squashfs else "kept")

@@ -298,7 +298,7 @@ class Archive:
         except commands.CommandError as error:
             raise BadRequestError(f"The backup has no {name}") from error
         fields = listed.split()
-        if len(fields) < 3 or not fields[2].isdigit():
+        if len(fields) < 3 or not listed.startswith(b"-") or not fields[2].isdigit():
             raise BadRequestError(f"The backup has no {name}")
         async with contextlib.aclosing(self.member(name)) as chunks:
             async for chunk in plain_to_raw(chunks, int(fields[2])):

@@ -375,11 +375,11 @@ def tar_of(
     `notes`: a directory in which it is written down what was there: the next tar with the same notes has only what has changed,
     and what is gone (`untar` with `changes`).
     """
-    renamed = [_transform("\\.", re.sub(r"([\\&])", r"\\\1", prefix))] if prefix else ["--sparse"]
+    renamed = [_transform("\\.", re.sub(r"([\\&])", r"\\\1", prefix))] if prefix else []
     if notes is not None:
         renamed += [f"--listed-incremental={notes / 'files'}", "--no-check-device", *_NO_NEWS]
     left_out = ["--anchored", "--no-wildcards", *(f"--exclude=./{name}" for name in without)]
-    options = (*commands.no_mounts(), *TAR_OPTIONS, *renamed, *left_out)
+    options = (*commands.no_mounts(), *TAR_OPTIONS, "--sparse", *renamed, *left_out)
     command = ("tar", "--create", "--file=-", f"--directory={path}", *options, ".")
     more = () if besides is None else (f"--directory={besides.parent}", besides.name)
     reads = (path,) if besides is None else (path, besides.parent)

@@ -96,7 +96,7 @@ def _said(told: list[tuple[bytes, bytes]]) -> tuple[bytes, int]:
             name = more.rstrip(b"\0")
         elif kind == b"x":
             records, left = _records(more, left)
-            name, said = records.get(b"path", name), records.get(b"size", b"")
+            name, said = records.get(b"GNU.sparse.name") or records.get(b"path", name), records.get(b"size", b"")
             size = int(said) if said.isdigit() and len(said) < _DIGITS_MAX else size
     return name, size
 

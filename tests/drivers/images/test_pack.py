@@ -12,6 +12,7 @@ from pathlib import Path
 import pytest
 
 from incus_actors.drivers.images import unpack
+from incus_actors.drivers.images.archive import validate
 from incus_actors.drivers.images.pack import pack
 from incus_actors.drivers.rootfs import RootfsOwners
 from incus_actors.drivers.storage.base import DISK_FILE
@@ -23,6 +24,37 @@ async def test_a_machine_without_templates_becomes_one(tmp_path: Path) -> None:
     data = b"".join([chunk async for chunk in pack(tmp_path / "v", {}, "none", tmp_path / "images")])
     with tarfile.open(fileobj=io.BytesIO(data)) as archive:
         assert archive.getnames() == ["metadata.yaml", "rootfs.img"]
+
+
+@pytest.mark.parametrize("algorithm", ["none", "squashfs"])
+async def test_holes_stay_holes(tmp_path: Path, algorithm: str) -> None:
+    (tmp_path / "v/rootfs").mkdir(parents=True)
+    first, second, image = f"rootfs/{'a' * 150}", f"rootfs/{'b' * 150}", tmp_path / "image"
+    (tmp_path / "v" / first).write_text("x")
+    os.truncate(tmp_path / "v" / first, 20 << 20)
+    os.link(tmp_path / "v" / first, tmp_path / "v" / second)
+    metadata = {"architecture": "x86_64", "creation_date": 1}
+    image.write_bytes(b"".join([chunk async for chunk in pack(tmp_path / "v", metadata, algorithm, tmp_path / "i")]))
+    await validate(image, None)
+    command = unpack._tar(tmp_path, "", "rootfs/") if algorithm == "none" else unpack._unsquashfs(tmp_path, "rootfs")
+    subprocess.run(command(str(image)), check=True)
+    found = (tmp_path / second).stat()
+    assert (found.st_size, found.st_nlink) == (20 << 20, 2)
+    assert found.st_blocks < 1000
+
+
+async def test_a_file_with_holes_and_a_size_of_its_own(tmp_path: Path) -> None:
+    """So tar writes one that has 8 GiB of data."""
+    sparse = {"GNU.sparse.major": "1", "GNU.sparse.minor": "0", "GNU.sparse.realsize": "9000", "size": "1024"}
+    with tarfile.open(tmp_path / "image", "w") as archive:
+        for name, data, said in (
+            ("rootfs/f", b"1\n0\n512\n".ljust(512, b"\0") + b"x" * 512, sparse),
+            ("metadata.yaml", b"{architecture: x86_64, creation_date: 1}", {}),
+        ):
+            info = tarfile.TarInfo(name)
+            info.size, info.pax_headers = len(data), said
+            archive.addfile(info, io.BytesIO(data))
+    assert (await validate(tmp_path / "image", None)).architecture == "x86_64"
 
 
 ACCESS, DEFAULT = "system.posix_acl_access", "system.posix_acl_default"

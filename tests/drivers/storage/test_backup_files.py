@@ -24,7 +24,7 @@ from incus_actors.drivers.storage import backup_files
 from incus_actors.drivers.storage.backup_files import Archive, FileItem, TreeItem, bytes_of, write_archive
 from incus_actors.drivers.storage.path_storage import tar_of, untar
 from incus_actors.drivers.storage.raw_stream import write_disk
-from incus_actors.drivers.storage.tar_parts import without_end
+from incus_actors.drivers.storage.tar_parts import grouped, without_end
 from incus_actors.errors import BadRequestError
 
 
@@ -121,6 +121,27 @@ async def test_a_tree_that_could_not_be_unpacked_again_is_no_backup(tmp_path, tr
     with pytest.raises(DriverError, match="too long to be unpacked again"):
         await write_archive(tmp_path / "backup", [TreeItem(tar_of(tree, prefix="backup/volume"))], "gzip")
     assert list(tmp_path.iterdir()) == [tree]
+
+
+async def test_holes_stay_holes(tmp_path, tree):
+    """Written out they didn't fit into the disk that they came from."""
+    names = ("one", "n" * 180)
+    for name in names:
+        os.truncate(tree / name, 80 << 20)
+    await write_archive(tmp_path / "backup", [TreeItem(tar_of(tree, prefix="backup/volume"))], "none")
+    groups = grouped(stream((tmp_path / "backup").read_bytes()), lambda name: name.startswith(b"backup/volume"))
+    assert {group async for group, _ in groups} == {True}
+    (target := tmp_path / "target").mkdir()
+    await untar(Archive(tmp_path / "backup").whole(), target, prefix="backup/volume")
+    for name in (*names, "hard"):
+        assert (target / name).read_bytes() == (tree / name).read_bytes()
+        assert (target / name).stat().st_blocks < 100
+
+
+async def test_a_link_is_no_disk(tmp_path, tree):
+    await write_archive(tmp_path / "backup", [TreeItem(tar_of(tree, prefix="backup"))], "none")
+    with pytest.raises(BadRequestError, match="has no backup/link"):
+        await anext(Archive(tmp_path / "backup").disk("backup/link"))
 
 
 async def test_a_tree_of_which_tar_could_not_read_all_is_no_backup(tmp_path, tree):

@@ -26,6 +26,7 @@ def rename_directories(spec: InstanceSpec, new: InstanceSpec) -> None:
     in_place = new.instance_dir.exists() and not spec.instance_dir.exists()
     # One that has lost its volume must get through this, too, or nobody could remove it
     if volume.is_dir() and not in_place and not os.path.lexists(volume / templates.MARKER):
+        make_directories(spec)  # the way back is known by them, and one that has just come has none
         templates.mark(volume, "rename")
     for old, target in ((spec.instance_dir, new.instance_dir), (spec.log_dir, new.log_dir)):
         if old.exists() and not target.exists():

@@ -2,6 +2,7 @@ from __future__ import annotations
 
 import os
 from pathlib import Path
+from unittest import mock
 
 import pytest
 from msgspec.structs import replace
@@ -188,3 +189,17 @@ async def test_nonsense_that_a_backup_brings_costs_its_template(spec: InstanceSp
     (spec.volume_dir / "metadata.yaml").write_text(f"templates: {templates}")
     (spec.volume_dir / "templates/t").write_text(text)
     assert len(await apply_pending(spec, OWNER)) + (spec.rootfs / "g").exists() == 1
+
+
+def test_a_refused_rename_of_who_has_no_directory_yet_is_taken_back(tmp_path: Path) -> None:
+    old, new = (
+        InstanceSpec(
+            name, "default", volume_dir=tmp_path, instance_dir=tmp_path / name, log_dir=tmp_path / "logs" / name
+        )
+        for name in ("c1", "c2")
+    )
+    with mock.patch("incus_actors.drivers.templates.mark", side_effect=OSError("Disk quota exceeded")):
+        with pytest.raises(OSError, match="quota"):
+            rename_directories(old, new)
+        rename_directories(new, old)
+    assert not new.instance_dir.exists()

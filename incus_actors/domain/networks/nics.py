@@ -297,6 +297,8 @@ def _check_in_subnet(value: str, version: int, network: NetworkFacts) -> None:
         raise BadRequestError(outside) from None
     if subnet is None or address.version != version or address not in subnet:
         raise BadRequestError(outside)
+    if version == 4 and subnet.prefixlen < 31 and address in (subnet.network_address, subnet.broadcast_address):
+        raise BadRequestError(f'IP address "{value}" is the network or broadcast address of "{network.name}"')
     if address == address_of(own):
         raise BadRequestError(f'IP address "{value}" is assigned to parent managed network device "{network.name}"')
 

@@ -80,6 +80,7 @@ BAD = [
     ),
     ({**ON_B1, "ipv4.address": "x"}, 'Device IP address "x" not within network "b1" subnet'),
     ({**ON_B1, "ipv4.address": "10.51.0.5"}, 'Device IP address "10.51.0.5" not within network "b1" subnet'),
+    ({**ON_B1, "ipv4.address": "10.50.0.255"}, 'IP address "10.50.0.255" is the network or broadcast address of "b1"'),
     ({**ON_B1, "ipv4.address": "none"}, "Cannot have ipv4.address as none unless using security.ipv4_filtering"),
     (
         {**ON_B1, "ipv4.address": "10.50.0.1"},

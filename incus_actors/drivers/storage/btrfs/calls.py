@@ -15,7 +15,7 @@ import struct
 import uuid
 from collections.abc import Callable, Iterator, Sequence
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from functools import cache, partial
 from pathlib import Path
 from typing import Final, ParamSpec, TypeVar
@@ -288,10 +288,20 @@ def limit(root: Path, subvolume: Path, size: int) -> None:
 
     The file system is asked by its `root`: a subvolume that is over its limit refuses even to have that raised.
     """
-    data = _LIMIT_ARGUMENTS.pack(about(subvolume).id, _REFERENCED, size or _NO_LIMIT, 0, 0, 0)
+    _limit(root, about(subvolume).id, size, subvolume)
+
+
+def stop_growth(root: Path, number: int) -> None:
+    """Let a deleted subvolume take no more bytes from whoever still has a file of it open. Raises OSError."""
+    with suppress(FileNotFoundError):  # it is freed, and its group with it
+        _limit(root, number, 1, root)
+
+
+def _limit(root: Path, number: int, size: int, what: Path) -> None:
+    data = _LIMIT_ARGUMENTS.pack(number, _REFERENCED, size or _NO_LIMIT, 0, 0, 0)
     descriptor = os.open(root, os.O_RDONLY | os.O_DIRECTORY)
     try:
-        _call(descriptor, _LIMIT, data, _LIMIT_ARGUMENTS.size, subvolume)
+        _call(descriptor, _LIMIT, data, _LIMIT_ARGUMENTS.size, what)
     finally:
         os.close(descriptor)
 

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import asyncio
 import itertools
+import logging
 from collections import defaultdict
 from collections.abc import AsyncIterator, Callable, Iterable
 from contextlib import asynccontextmanager
@@ -16,9 +17,12 @@ from typing import Final
 
 from msgspec import Struct
 
+from incus_actors.drivers.base import DriverError
 from incus_actors.drivers.storage.btrfs import calls as kernel
 from incus_actors.drivers.storage.btrfs.calls import in_thread
 from incus_actors.drivers.storage.pool_threads import on_pool
+
+_log = logging.getLogger(__name__)
 
 FREED_S: Final = 10.0
 LOOK_S: Final = 0.02
@@ -27,7 +31,7 @@ HURRY_EVERY: Final = 100  #: looks; it has everything in the pool written to the
 
 class _Deleted(Struct, frozen=True):
     path: Path
-    size: int  #: what it can hold: who has a file of it open can go on writing
+    size: int  #: what it can hold: what was written last is not counted yet
 
 
 class Freeing:
@@ -38,9 +42,9 @@ class Freeing:
 
     @asynccontextmanager
     async def noted(self, root: Path, project: str, path: Path) -> AsyncIterator[None]:
-        """Follow a volume that is deleted in the block, unless that fails. Raises DriverError."""
+        """Follow a volume that is deleted in the block, and let it grow no more, unless that fails. Raises DriverError."""
         await self._look(root, project, hurry=False)
-        number = 0
+        number, counted = 0, None
         if await on_pool(path.exists):
             number, counted = (await in_thread(kernel.about, path)).id, await in_thread(kernel.counted, path)
             self._kept[root, project][number] = _Deleted(path, max(counted.limit, counted.referenced) if counted else 0)
@@ -49,6 +53,11 @@ class Freeing:
         except BaseException:
             self._kept[root, project].pop(number, None)
             raise
+        if counted is not None and counted.limit:
+            try:
+                await in_thread(kernel.stop_growth, root, number)
+            except DriverError as error:  # it is deleted all the same
+                _log.warning("what was %s can still be written to: %s", path, error)
 
     async def is_freed(self, root: Path, project: str, path: Path) -> bool:
         """Wait until nothing is kept of what was at `path`; return whether that came about. Raises DriverError."""

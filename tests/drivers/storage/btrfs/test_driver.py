@@ -380,11 +380,25 @@ async def test_the_space_of_a_deleted_volume_is_not_called_free_while_a_file_of_
         for _ in range(2):  # the second time there is no path any more
             await driver.delete_counted(volume)
             assert not await driver.is_freed(volume)
+        with pytest.raises(OSError, match="quota"):
+            os.write(file.fileno(), bytes(1 << 20))
         asked = (("default", 16 << 20), ("default", 15 << 20), ("other", 0))
         assert [await driver.keeps_within(pool, *one) for one in asked] == [True, False, True]
     assert await driver.is_freed(volume)
     assert await driver.keeps_within(pool, "default", 0)
     assert run("btrfs", "subvolume", "list", "-d", driver.pool_path(pool)) == ""
+
+
+async def test_what_a_volume_was_before_its_restore_grows_no_more(driver, pool):
+    volume = custom(pool, "held", size="16MiB")
+    path = await driver.create_volume(volume)
+    await driver.create_snapshot(volume, "s")
+    with (path / "file").open("wb", 0) as file:
+        await driver.restore_snapshot(volume, "s")
+        with pytest.raises(OSError, match="quota"):
+            file.write(bytes(1 << 20))
+    (path / "file").write_bytes(bytes(8 << 20))
+    assert await driver.is_freed(volume)
 
 
 @pytest.mark.parametrize("step", ["clone_tree", "drop_tree"])

@@ -423,7 +423,8 @@ class InstanceCreator:
                 raise NotFoundError(f"Failed loading storage pool: {error}") from None
             nowhere, expanded = Path("/nonexistent"), rules.expand_config(checked.profiles, checked.given)
             spec = InstanceSpec(post.name, project, nowhere, nowhere, nowhere, config=expanded, devices=devices)
-            self._host.driver.validate(replace(spec, type=type_of(post), restricted=self._host.is_restricted(project)))
+            spec = replace(spec, type=type_of(post), restricted=self._host.is_restricted(project))
+            self._host.driver.validate(spec)
         return pool, spec
 
 

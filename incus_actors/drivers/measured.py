@@ -16,7 +16,7 @@ from msgspec import Struct, field
 
 from incus_actors.drivers import cgroups
 from incus_actors.drivers.base import NetworkInterface, RunState
-from incus_actors.drivers.cgroups import CgroupLayout, counters
+from incus_actors.drivers.cgroups import CgroupLayout
 from incus_actors.drivers.storage import mounts
 from incus_actors.drivers.storage.pool_threads import on_pool
 
@@ -120,7 +120,7 @@ def held_bytes(layout: CgroupLayout, group: str) -> int:
     """Return the memory of a group and those below it, without the files' cache: what is not to be had by waiting."""
     raw, below = _numbers(_in(layout, "memory", group, "memory.stat")), "total_" if "memory" in layout.v1 else ""
     cached = raw.get(f"{below}active_file", 0) + raw.get(f"{below}inactive_file", 0)
-    return counters(layout, group).memory_usage_bytes - cached
+    return cgroups.counters(layout, group).memory_usage_bytes - cached
 
 
 def _lines(path: Path | None) -> Iterator[list[str]]:

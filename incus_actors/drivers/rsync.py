@@ -52,10 +52,7 @@ class Wire(Protocol):
 async def renew(source: Path, target: Path) -> None:
     """Make one directory of this machine what another one is. Raises DriverError."""
     within = commands.Within(live=(source,), writes=(target,))
-    await _run(*_TIDY, str(target), "rsync", "-aHAX", *_WHOLE, *_SUMS, f"{source}/", f"{target}/", within=within)
-
-
-async def _run(*argv: str, within: commands.Within) -> None:
+    argv = (*_TIDY, str(target), "rsync", "-aHAX", *_WHOLE, *_SUMS, f"{source}/", f"{target}/")
     with _in_words():
         await commands.run(*argv, timeout_s=_DAY_S, within=within)
 

@@ -15,7 +15,7 @@ from msgspec.structs import replace
 from incus_actors.domain.disk_devices import state_bytes
 from incus_actors.domain.instances import is_root_disk, root_disk
 from incus_actors.domain.leases.leases import AUTO, COPIES, COPY, MODE
-from incus_actors.domain.project_rules import IMAGES, VOLUME, Subject, disk_of
+from incus_actors.domain.project_rules import IMAGES, VOLUME, Subject, disk_of, volume_subject
 from incus_actors.errors import MemberError
 from incus_actors.model.config_values import number_or, parse_size
 
@@ -29,6 +29,8 @@ POOL_LIMIT: Final = "limits.disk.pool."  #: before the name of a pool
 #: written anew, and faster than it can be sent, these have nothing in common.
 COPY_DISKS: Final = 4
 USAGE: Final = "Failed getting usage of project entities: "
+LET_GO: Final = "close the files that instances have open there, or stop the instances, and wait a minute"
+_REMAINS: Final = "/remains"  #: no volume has such a name
 
 
 class Growth(Struct, frozen=True):
@@ -68,7 +70,15 @@ def check_aggregates(name: str, project: Config, subjects: Iterable[Subject]) ->
         except MemberError as error:
             raise MemberError(f"{USAGE}{error}") from None
         if total > _parsed(key, limit):
-            raise MemberError(f'Reached maximum aggregate value "{limit}" for "{key}" in project "{name}"')
+            text = f'Reached maximum aggregate value "{limit}" for "{key}" in project "{name}"'
+            if kept := usage(key, (one for one in everyone if one.name == _REMAINS)):
+                text += f": deleted or replaced volumes still take {_printed(key, kept)} ({LET_GO})"
+            raise MemberError(text)
+
+
+def remains_subject(pool: str, size_bytes: int) -> Subject:
+    """Return what deleted volumes still take in a pool, which counts as one of that size."""
+    return volume_subject(_REMAINS, pool, str(size_bytes))
 
 
 def growth(

@@ -22,7 +22,7 @@ from incus_actors.actors.plans.plans import Plans
 from incus_actors.actors.runtime.system import ActorSystem
 from incus_actors.actors.storage.growth import check_copies_fit
 from incus_actors.actors.storage.messages import ActivateVolume, ResizeVolume
-from incus_actors.actors.storage.open_files import limit_of
+from incus_actors.actors.storage.remains import limit_of
 from incus_actors.consensus.commit import conflict, until_unchanged
 from incus_actors.domain.instance_config import DISK_SIZE, parse_size
 from incus_actors.domain.instances import check_hotplug, check_state_kept, expand_devices, is_root_disk, root_disk

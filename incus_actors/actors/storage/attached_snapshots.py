@@ -16,7 +16,6 @@ from incus_actors.actors.instances.disks import check_left_alone, spec_of
 from incus_actors.actors.plans.kinds import Work
 from incus_actors.actors.storage.growth import check_fits
 from incus_actors.actors.storage.messages import CreateSnapshot, DeleteSnapshot, RestoreSnapshot
-from incus_actors.actors.storage.open_files import check_let_go
 from incus_actors.domain.instance_config import is_true
 from incus_actors.domain.instances import expand_devices
 from incus_actors.drivers.base import RunStatus
@@ -90,7 +89,6 @@ async def to_restore(host: Host, record: InstanceRecord, snapshot: InstanceSnaps
             why = "cannot be restored due to subsequent snapshot(s)"
         else:
             await check_fits(host.storage[volume.driver], spec_of(host, volume), its.name)
-            await check_let_go(host, spec_of(host, volume))
             found.append((volume.id, its.created_at))
             continue
         raise BadRequestError(f'Volume "{volume.name}" {why}. With {KEY}=false the instance is restored alone')

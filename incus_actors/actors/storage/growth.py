@@ -12,7 +12,7 @@ from collections.abc import Mapping
 from msgspec.structs import replace
 
 from incus_actors.actors.host import Host
-from incus_actors.actors.storage.open_files import limit_of
+from incus_actors.actors.storage.remains import limit_of
 from incus_actors.domain.generations import key_of, newest, of
 from incus_actors.domain.instance_config import DISK_SIZE
 from incus_actors.drivers.storage.base import StorageDriver

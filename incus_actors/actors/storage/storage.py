@@ -22,7 +22,7 @@ from msgspec.structs import replace
 from incus_actors import lazy
 from incus_actors.actors.host import Host, pool_spec
 from incus_actors.actors.runtime.actor import Actor, Later
-from incus_actors.actors.storage import kept_files, open_files
+from incus_actors.actors.storage import kept_files
 from incus_actors.actors.storage.early import EarlyTrees
 from incus_actors.actors.storage.growth import check_fits
 from incus_actors.actors.storage.messages import (
@@ -52,6 +52,7 @@ from incus_actors.actors.storage.messages import (
     VolumeUsage,
 )
 from incus_actors.actors.storage.pool_watch import PoolWatch, Probe
+from incus_actors.actors.storage.remains import Remains, check_room
 from incus_actors.actors.storage.unpacked import UnpackedImages, check_origin
 from incus_actors.drivers.base import DriverError
 from incus_actors.drivers.images.base import ImageFiles
@@ -93,6 +94,7 @@ class StorageActor(Actor):
         self._pools = PoolWatch(host, probe)
         self._early = EarlyTrees(host.images)
         self._unpacked = UnpackedImages(host)
+        self._remains = Remains(host)
 
     async def started(self) -> None:
         """Mount the pools and remove leftovers of a crash, before anybody asks for a volume."""
@@ -102,6 +104,7 @@ class StorageActor(Actor):
         self.context.run(self._pools.follow(), name="storage: look for missing pools")
         self.context.run(self._pools.keep_sizes(), name="storage: have sizes hold")
         self.context.run(kept_files.follow(self._host), name="storage: who keeps files from being moved")
+        self.context.run(self._remains.follow(), name="storage: what deleted volumes still take")
 
     async def stopped(self, reason: str) -> None:
         """Follow no more."""
@@ -179,7 +182,7 @@ class StorageActor(Actor):
             case DeleteVolume(volume) if volume.kind == "image":  # who makes instances of it has its lock
                 return self._driver(volume.pool).delete_image(volume.pool, volume.name)
             case DeleteVolume(volume):
-                return self._alone(open_files.delete(self._host, self._driver(volume.pool), volume), volume)
+                return self._alone(self._delete(self._driver(volume.pool), volume), volume)
             case RenameVolume(volume, new):
                 return self._alone(self._driver(volume.pool).rename_volume(volume, new), volume, new)
             case HasVolume(volume):
@@ -197,7 +200,7 @@ class StorageActor(Actor):
             case RefreshVolume(volume):
                 return self._alone(_within_size(self._refresh(message), volume), volume)
             case UndoRefresh(volume):
-                return self._alone(undo_refresh(self._driver(volume.pool), message), volume)
+                return self._alone(self._undo_refresh(self._driver(volume.pool), message), volume)
         return None
 
     def _never_made(self, pool: PoolSpec) -> bool:
@@ -237,7 +240,7 @@ class StorageActor(Actor):
 
     async def _create(self, message: CreateVolume) -> Path:
         volume, driver = message.volume, self._driver(message.volume.pool)
-        await open_files.check_room(self._host, driver, volume)
+        check_room(self._host, volume)
         async with self._turn(volume.project):
             if message.image is None:
                 return await driver.create_volume(volume, None, progress=message.progress)
@@ -252,6 +255,10 @@ class StorageActor(Actor):
                     await self._remember_image(volume.pool, image)
         return path
 
+    async def _delete(self, driver: StorageDriver, volume: VolumeSpec) -> None:
+        async with self._remains.counting(driver, volume):
+            await driver.delete_volume(volume)
+
     async def _resize(self, volume: VolumeSpec, size: int) -> None:
         driver = self._driver(volume.pool)
         await check_origin(self._host, driver, volume, size)
@@ -259,12 +266,12 @@ class StorageActor(Actor):
 
     async def _copy(self, message: CopyVolume) -> None:
         driver = self._driver(message.target.pool)
-        await open_files.check_room(self._host, driver, message.target)
+        check_room(self._host, message.target)
         await driver.copy_volume(message.source, message.target, message.snapshots, snapshot=message.snapshot)
 
     async def _take_in(self, message: ReceiveVolume) -> None:
         driver = self._driver(message.volume.pool)
-        await open_files.check_room(self._host, driver, message.volume)
+        check_room(self._host, message.volume)
         async with AsyncExitStack() as stack:
             coming = driver.receiver(message.volume, message.form, moves=message.moves)
             receiver = await stack.enter_async_context(coming)
@@ -277,8 +284,12 @@ class StorageActor(Actor):
 
     async def _refresh(self, message: RefreshVolume) -> int:
         driver = self._driver(message.volume.pool)
-        await open_files.check_room(self._host, driver, message.volume)  # one that fails leaves a deleted volume
+        check_room(self._host, message.volume)  # one that fails leaves a deleted volume
         return await refresh(driver, message)
+
+    async def _undo_refresh(self, driver: StorageDriver, message: UndoRefresh) -> None:
+        async with self._remains.counting(driver, message.volume):
+            await undo_refresh(driver, message)
 
     async def _restore(self, driver: StorageDriver, volume: VolumeSpec, snapshot: str) -> None:
         """Removing the old files of a directory takes longer than copying the new ones, and the instance would stand still for it."""
@@ -286,9 +297,10 @@ class StorageActor(Actor):
         if now is not None and 0 < now.total_bytes < own_size(volume):  # it has shrunk while this waited
             volume = replace(volume, config={**volume.config, "size": str(now.total_bytes)})
         await check_fits(driver, volume, snapshot)
-        await open_files.check_room(self._host, driver, volume)
+        check_room(self._host, volume)
         if not isinstance(driver, DirStorage):
-            await driver.restore_snapshot(volume, snapshot)
+            async with self._remains.counting(driver, volume):
+                await driver.restore_snapshot(volume, snapshot)
             return
         stack = AsyncExitStack()
         await stack.enter_async_context(driver.restored(volume, snapshot))

@@ -13,7 +13,7 @@ from contextlib import asynccontextmanager
 from msgspec.structs import replace
 
 from incus_actors.actors.host import Host, ImagePins
-from incus_actors.actors.storage.open_files import limit_of
+from incus_actors.actors.storage.remains import limit_of
 from incus_actors.drivers.images.base import ImageFiles
 from incus_actors.drivers.storage.base import KeepsOrigin, StorageDriver
 from incus_actors.drivers.storage.sizes import too_much

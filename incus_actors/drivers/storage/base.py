@@ -234,14 +234,14 @@ class Bounds(Protocol):
 class FreesLater(Protocol):
     """A StorageDriver that can delete a volume which is still in use; its space stays taken until that use ends."""
 
-    async def delete_counted(self, volume: VolumeSpec) -> None:
-        """As `delete_volume`; what stays taken is known to the two below."""
+    async def number_of(self, volume: VolumeSpec) -> int:
+        """Return what names a volume in its pool also after it is deleted or restored; 0 if it isn't there. Raises DriverError."""
 
-    async def is_freed(self, volume: VolumeSpec) -> bool:
-        """Return whether its space is being freed, after some seconds if it is not. Raises DriverError."""
+    async def seal(self, volume: VolumeSpec, number: int) -> int:
+        """Let what was this volume until now grow no more. Return the bytes that it still takes, after some seconds unless they are 0."""
 
-    async def keeps_within(self, pool: PoolSpec, project: str, most_bytes: int) -> bool:
-        """Return whether a project's deleted volumes can take so much at most, after some seconds if not. Raises DriverError."""
+    async def freed(self, pool: PoolSpec, numbers: list[int]) -> list[int]:
+        """Return those whose space is being freed. Raises DriverError."""
 
 
 @runtime_checkable

@@ -43,6 +43,7 @@ from incus_actors.services.instances.instances import InstanceService
 from incus_actors.services.instances.placement import InstancePlacer
 from incus_actors.services.progress import Report, counter
 from incus_actors.services.projects import guard as project_guard
+from incus_actors.services.projects.remains import check_remains
 from incus_actors.state.queries import instances as queries
 from incus_actors.state.queries import plans as plan_queries
 from incus_actors.state.queries import volumes as volume_queries
@@ -90,6 +91,7 @@ class InstanceMoveService:
         operation begins."""
         check_may_use(caller, post.project or project)
         record, database = self._life.record(project, name), self._host.database()
+        check_remains(database, project)
         own = member_id = self._host.member_id()
         to_project, to_name = post.project or project, post.name or record.name
         if target:

@@ -26,6 +26,7 @@ from incus_actors.services.instances.instances import InstanceService
 from incus_actors.services.instances.sources import is_confined
 from incus_actors.services.progress import Report, progress_text
 from incus_actors.services.projects import guard as project_guard
+from incus_actors.services.projects.remains import check_remains
 from incus_actors.state.queries import images as image_queries
 from incus_actors.state.queries.images import ImageRecord
 from incus_actors.state.queries.instances import InstanceRecord
@@ -114,6 +115,7 @@ class RebuildService:
 
     async def _run(self, record: InstanceRecord, keys: dict[str, str], contents: Contents | None) -> None:
         """Raises ApiError."""
+        check_remains(self._host.database(), record.project)
         no_snapshots = snapshot_transactions.none_of(record.id)  # some may have been made meanwhile
         with self._plans.new("instance.rebuild", record.id, {**keys, SAVED: ""}) as plan:
             here = transactions.still_theirs(record.id, record.node_id, record.project_id)

@@ -148,15 +148,16 @@ def _volumes(db: Reader, project_id: int) -> dict[int, Subject]:
     return {row.id: rules.volume_subject(row.name, row.pool, row.config.get("size", "")) for row in found}
 
 
-def _images(db: Reader, project_id: int, without: int = 0) -> list[Subject]:
-    """Return the images that belong to a project itself, all as one."""
+def _besides(db: Reader, project_id: int, without: int = 0) -> list[Subject]:
+    """Return the images that belong to a project itself, all as one, and the remains of its deleted volumes."""
     size = image_queries.bytes_of(db, project_id, without=without)
-    return [rules.images_subject(size)] if size else []
+    remains = [limits.remains_subject(*in_pool) for in_pool in size_queries.remaining(db, project_id).items()]
+    return [rules.images_subject(size), *remains] if size else remains
 
 
 def _stored(db: Reader, project_id: int, without_image: int = 0) -> list[Subject]:
     """Return what takes space in a project besides its instances."""
-    return [*_volumes(db, project_id).values(), *_images(db, project_id, without_image)]
+    return [*_volumes(db, project_id).values(), *_besides(db, project_id, without_image)]
 
 
 def counted(db: Reader, project: project_queries.ProjectRow) -> list[Subject]:
@@ -237,7 +238,7 @@ def check_volume(
     volumes, instances = _volumes(db, its.id), _instances(db, project)
     old = [volumes.pop(one) for one in (changed, instead_of) if one in volumes]
     try:
-        return _take(db, its, [new], old, [*instances.values(), *volumes.values(), *_images(db, its.id)])
+        return _take(db, its, [new], old, [*instances.values(), *volumes.values(), *_besides(db, its.id)])
     except MemberError as error:
         what = "creation" if changed is None else "update"
         raise MemberError(f"Failed checking if volume {what} allowed: {error}") from None

@@ -18,12 +18,12 @@ from typing import Any, Protocol, TypeVar
 from incus_actors.actors.host import Host
 from incus_actors.actors.instances.disks import reading, spec_of
 from incus_actors.actors.storage.messages import Bring
-from incus_actors.actors.storage.open_files import check_let_go
 from incus_actors.actors.storage.plans import SNAPSHOTS, Refresh
 from incus_actors.drivers import rsync
 from incus_actors.drivers.rsync import Wire
 from incus_actors.errors import ApiError, MemberError, NotFoundError
 from incus_actors.model.transaction import guards_of
+from incus_actors.services.projects.remains import check_remains
 from incus_actors.services.storage.snapshots import VolumeSnapshotService
 from incus_actors.services.storage.streams import VolumeFetcher
 from incus_actors.services.storage.volume_tools import NOT_FOUND, VolumeTools
@@ -226,7 +226,7 @@ class VolumeRefreshService:
         self._tools.check_idle(now)
         self._tools.check_stays(now)
         with self._tools.replacing(now, "refresh"):
-            await check_let_go(self._tools.host, self._tools.spec(now))  # one that fails is undone by a restore
+            check_remains(self._tools.host.database(), now.project)  # one that fails is undone by a restore
             await self._refresh(now, snapshots, bring)
 
     async def _refresh(

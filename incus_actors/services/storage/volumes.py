@@ -22,7 +22,6 @@ from incus_actors.actors.storage.messages import (
     RestoreSnapshot,
     VolumeUsage,
 )
-from incus_actors.actors.storage.open_files import check_let_go
 from incus_actors.actors.storage.plans import NAME
 from incus_actors.consensus.commit import Expect, until_unchanged
 from incus_actors.domain.project_rules import VOLUME, volume_subject
@@ -42,6 +41,7 @@ from incus_actors.model.transaction import NOTHING, Outcome, Transaction, joined
 from incus_actors.model.volumes import Volume, VolumePost, VolumePut, VolumesPost, VolumeState
 from incus_actors.model.volumes import VolumeUsage as ShownUsage
 from incus_actors.services.projects import guard as project_guard
+from incus_actors.services.projects.remains import check_remains
 from incus_actors.services.projects.sharing import shared_with
 from incus_actors.services.storage.volume_rules import (
     check_combination,
@@ -251,8 +251,8 @@ class VolumeService:
             row = await self._grown(address)
             if expect is not None:
                 expect(editable(_shown(row, Uses())))
-            if put.restore or (put.config or {}).get("size") not in (None, row.config.get("size")):
-                await check_let_go(self._tools.host, self._tools.spec(row))
+            if put.restore:
+                check_remains(self._tools.host.database(), row.project)
             if put.restore and put.config is None:
                 with self._restoring(row, put.restore):
                     await self._tools.ask(RestoreSnapshot(self._tools.spec(row), put.restore))
@@ -350,8 +350,7 @@ class VolumeService:
     async def rename(self, address: VolumeAddress, post: VolumePost, caller: Caller | None = None) -> None:
         """Give a volume another name within its pool; disks of instances follow. Raises ConflictError, MemberError."""
         tools = self._tools
-        await check_let_go(tools.host, tools.spec(self.check_move(address, post, caller)))
-        row = self.check_move(address, post, caller)  # again: that may have waited for seconds
+        row = self.check_move(address, post, caller)
         await tools.host.check_new(replace(tools.spec(row), name=post.name))
         with tools.plans.new("volume.rename", row.id, {NAME: post.name}) as plan:
             with tools.leaving(row):

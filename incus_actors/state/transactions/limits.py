@@ -12,6 +12,7 @@ from typing import Final
 from incus_actors.domain.project_limits import Growth
 from incus_actors.model.transaction import Guard, Statement, Transaction, joined
 from incus_actors.state.queries.devices import FURTHER
+from incus_actors.state.queries.disk_sizes import Remnant
 from incus_actors.state.transactions.unchanged import CHANGED
 
 INSTANCES: Final = "instances"  #: counts changes of a project's instances
@@ -69,3 +70,14 @@ def roots(owner_id: int, key: str, taken: Mapping[str, int]) -> Transaction:
     together. Those of instances don't concern each other. Conflict CHANGED."""
     others = (PROFILE_ROOTS,) if key == INSTANCE_ROOTS else (PROFILE_ROOTS, INSTANCE_ROOTS)
     return joined(changed(counter(owner_id, key)), *(unchanged(counter(owner_id, one), taken) for one in others))
+
+
+def count_remains(remains: Iterable[Remnant]) -> Transaction:
+    """Return what has them count for their projects. Idempotent."""
+    sql = "INSERT INTO counters (name, value) VALUES (?, ?) ON CONFLICT DO NOTHING"
+    return Transaction(tuple(Statement(sql, (one.counter, one.size_bytes)) for one in remains))
+
+
+def forget_remains(remains: Iterable[Remnant]) -> Transaction:
+    """Return what ends that. Idempotent."""
+    return Transaction(tuple(Statement("DELETE FROM counters WHERE name = ?", (one.counter,)) for one in remains))

@@ -258,7 +258,7 @@ async def test_a_member_that_has_never_bound_anything_moves_by_copies_too(tmp_pa
 async def test_what_has_grown_on_its_way_is_not_taken_from_a_tenant(tmp_path: Path, monkeypatch: Any) -> None:
     """Neither in a move nor as a copy; nor does he get around the end of deleted disks that he keeps open by moving to and fro."""
     async with machines(tmp_path, 2, clustered=True) as everybody:
-        (owner, other), held, kept, weighed = everybody, [1 << 30], [0], list[str]()
+        (owner, other), held, weighed = everybody, [1 << 30], list[str]()
 
         async def weight(_pool: object, name: str) -> int:
             weighed.append(name)
@@ -266,9 +266,6 @@ async def test_what_has_grown_on_its_way_is_not_taken_from_a_tenant(tmp_path: Pa
 
         async def measured(_pool: object, _path: Path) -> Usage:
             return Usage(held[0], 0)
-
-        async def keeps_within(_pool: object, _project: str, most_bytes: int) -> bool:
-            return kept[0] <= most_bytes
 
         for machine in everybody:
             machine.storage.generations = Trees(machine.storage)
@@ -282,10 +279,7 @@ async def test_what_has_grown_on_its_way_is_not_taken_from_a_tenant(tmp_path: Pa
         await owner.create("moved", devices=root)
         for key, value in (("restricted", "true"), ("limits.disk", "1GiB")):
             await owner.execute("INSERT INTO projects_config (project_id, key, value) VALUES (1, ?, ?)", key, value)
-        for method in (measured, keeps_within):
-            monkeypatch.setattr(other.storage, method.__name__, method, raising=False)
-        for name in ("delete_counted", "is_freed"):
-            monkeypatch.setattr(other.storage, name, other.storage.delete_volume, raising=False)
+        monkeypatch.setattr(other.storage, "measured", measured)
         moves, there = owner.instances.moves, other.server.consensus.member_id
         with pytest.raises(MemberError, match="1024 MiB are in it"):
             await moves.move(moves.to_member(1, there), ignore)
@@ -293,10 +287,11 @@ async def test_what_has_grown_on_its_way_is_not_taken_from_a_tenant(tmp_path: Pa
         await until(lambda: weighed and weighed[0] not in generations_of(other))
         assert not protections[0].sender.status().confirmed()
 
-        held[0], kept[0] = 64 << 20, 2 << 30
+        held[0] = 64 << 20
+        await other.execute("INSERT INTO counters (name, value) VALUES ('remains/1/1/1/256', ?)", 2 << 30)
         with pytest.raises(MemberError, match="still take more space"):
             await moves.move(moves.to_member(1, there), ignore)
-        kept[0] = 0
+        await other.execute("DELETE FROM counters WHERE name = 'remains/1/1/1/256'")
         await moves.move(moves.to_member(1, there), ignore)
         await until(lambda: protections[0].sender.status().confirmed())
         for protection in protections:

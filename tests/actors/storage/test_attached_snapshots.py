@@ -5,7 +5,6 @@ from __future__ import annotations
 import asyncio
 import os
 from contextlib import asynccontextmanager
-from unittest.mock import AsyncMock
 
 import pytest
 from instance_kit import ignore, machines, served, until
@@ -164,16 +163,6 @@ async def test_going_back_is_finished_after_a_crash_between_two_volumes(machine,
     await asking
     await until(lambda: plan_queries.plans(machine.database) == [])
     assert read(machine) == ["old", "old", "old", "new"]
-
-
-async def test_nothing_goes_back_while_a_volume_has_an_old_self(machine, api, monkeypatch):
-    await api("POST", ALL, {"name": "s1"})
-    write(machine, "new")
-    monkeypatch.setattr("incus_actors.actors.storage.open_files.limit_of", lambda *_: 1 << 30)
-    for name, answer in (("delete_counted", None), ("is_freed", False), ("keeps_within", True)):
-        monkeypatch.setattr(machine.storage, name, AsyncMock(return_value=answer), raising=False)
-    assert "before its restore still takes space" in (await api("PUT", ONE, {"restore": "s1"}))[1]["err"]
-    assert read(machine) == ["new"] * 4
 
 
 async def test_no_volume_goes_back_to_more_than_its_size(machine, api, monkeypatch):

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import asyncio
 import os
-from unittest.mock import AsyncMock
 
 import pytest
 
@@ -14,7 +13,7 @@ from incus_actors.errors import (
     NotFoundError,
 )
 from incus_actors.model.caller import Caller
-from incus_actors.model.volumes import BackupsPost, SnapshotsPost, VolumePost, VolumePut, VolumesPost
+from incus_actors.model.volumes import BackupsPost, SnapshotsPost, VolumePut, VolumesPost
 from incus_actors.services.storage.volume_tools import VolumeAddress
 
 from .volumes_kit import listed, make
@@ -57,62 +56,6 @@ async def test_a_project_limits_its_volumes(machine):
         await life.update(made, VolumePut(config={"size": "31MiB"}))
     assert str(refused.value) == f"Failed checking if volume update allowed: {full}"
     await make(machine)  # that of another project
-
-
-async def test_a_deleted_volume_counts_for_a_tenant_until_its_space_is_free(machine, monkeypatch):
-    await in_project(machine, **{"restricted": "true", "limits.disk": "30MiB"})
-    life, driver, held, kept_bytes = machine.volumes.life, machine.host.storage["dir"], [True], [0]
-
-    async def is_freed(_volume) -> bool:
-        return not held
-
-    async def keeps_within(_pool, _project, most_bytes) -> bool:
-        return kept_bytes[0] <= most_bytes
-
-    for name, method in (
-        ("delete_counted", driver.delete_volume),
-        ("is_freed", is_freed),
-        ("keeps_within", keeps_within),
-    ):
-        monkeypatch.setattr(driver, name, method, raising=False)
-    first, second = (VolumesPost(name=name, config={"size": "20MiB"}) for name in "ab")
-    await life.create("local", "p", first)
-    with pytest.raises(MemberError, match="still taken"):
-        await life.delete(VolumeAddress("local", "p", "custom", "a"))
-    with pytest.raises(MemberError, match="Reached maximum aggregate value"):
-        await life.create("local", "p", second)
-    held.clear()
-    await life.delete(VolumeAddress("local", "p", "custom", "a"))
-    kept_bytes[0] = 31 << 20  # of instances, whose rows are gone
-    with pytest.raises(MemberError, match="still take more space"):
-        await life.create("local", "p", second)
-    kept_bytes[0] = 30 << 20
-    await life.create("local", "p", second)
-
-
-async def test_a_volume_keeps_size_and_name_while_it_has_an_old_self(machine, monkeypatch):
-    """A tenant restored it three times with a file open, made it small, and wrote into all three."""
-    await in_project(machine, **{"restricted": "true", "restricted.snapshots": "allow", "limits.disk": "30MiB"})
-    life, address, freed = machine.volumes.life, VolumeAddress("local", "p", "custom", "a"), AsyncMock()
-    for name, method in (("delete_counted", AsyncMock()), ("is_freed", freed), ("keeps_within", AsyncMock())):
-        monkeypatch.setattr(machine.host.storage["dir"], name, method, raising=False)
-    await life.create("local", "p", VolumesPost(name="a", config={"size": "20MiB"}))
-    await machine.volumes.snapshots.create(address, SnapshotsPost(name="s"))
-    refreshes = machine.volumes.refreshes
-    changes = (
-        lambda: life.update(address, VolumePut(restore="s")),
-        lambda: life.update(address, VolumePut(config={"size": "1MiB"})),
-        lambda: refreshes.refresh(refreshes.existing("local", "p", "a"), None, AsyncMock()),
-        lambda: life.rename(address, VolumePost(name="b")),
-    )
-    freed.return_value = False
-    for change in changes:
-        with pytest.raises(MemberError, match="before its restore still takes space"):
-            await change()
-    await life.update(address, VolumePut(config={"size": "20MiB", "user.note": "x"}))
-    freed.return_value = True
-    for change in changes:
-        await change()
 
 
 async def test_a_restricted_project_has_neither_snapshots_nor_backups(machine):

@@ -294,7 +294,18 @@ def limit(root: Path, subvolume: Path, size: int) -> None:
 def stop_growth(root: Path, number: int) -> None:
     """Let a deleted subvolume take no more bytes from whoever still has a file of it open. Raises OSError."""
     with suppress(FileNotFoundError):  # it is freed, and its group with it
-        _limit(root, number, 1, root)
+        if referenced(root, number) is not None:
+            _limit(root, number, 1, root)
+
+
+def referenced(root: Path, number: int) -> int | None:
+    """Return the bytes that a subvolume refers to, also a deleted one; None if they aren't counted. Raises OSError."""
+    descriptor = os.open(root, os.O_RDONLY | os.O_DIRECTORY)
+    try:
+        found = _quota(descriptor, _COUNTED, number, root)
+    finally:
+        os.close(descriptor)
+    return int(struct.unpack_from("<2Q", found)[1]) if found else None
 
 
 def _limit(root: Path, number: int, size: int, what: Path) -> None:

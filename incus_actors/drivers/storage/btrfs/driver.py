@@ -20,14 +20,13 @@ from incus_actors.drivers.base import Availability, DriverError, DriverInfo
 from incus_actors.drivers.storage import mounts, trees
 from incus_actors.drivers.storage.base import RAW, READERS_S, TAR
 from incus_actors.drivers.storage.btrfs import calls as kernel
-from incus_actors.drivers.storage.btrfs import tools
+from incus_actors.drivers.storage.btrfs import freeing, tools
 from incus_actors.drivers.storage.btrfs.calls import in_thread
-from incus_actors.drivers.storage.btrfs.freeing import Freeing
 from incus_actors.drivers.storage.btrfs.pools import BtrfsPools
 from incus_actors.drivers.storage.generations import Generations
 from incus_actors.drivers.storage.pool_paths import KINDS
 from incus_actors.drivers.storage.pool_threads import on_pool, to_the_end
-from incus_actors.drivers.storage.sizes import room, too_much
+from incus_actors.drivers.storage.sizes import own_size, room, too_much
 from incus_actors.drivers.storage.specs import PoolSpec, Usage, VolumeSpec
 from incus_actors.durable import sync_directory
 from incus_actors.tasks import Readers, among, spawn
@@ -62,7 +61,6 @@ class BtrfsStorage(BtrfsPools):
         self.info = DriverInfo("btrfs", "")
         self._generations = lazy.built(BtrfsGenerations, self)
         self.generations: Generations | None = self._generations
-        self._freeing = Freeing()
         self._nested: dict[Path, Nested] = {}
         self._readers, self._going = Readers[int](), Counter[int]()  #: of snapshots, whatever their names are by now
         self.is_restricted: Callable[[str], bool] = lambda _project: False  #: see Nests
@@ -163,23 +161,18 @@ class BtrfsStorage(BtrfsPools):
         if path.parent.name == KINDS["image"]:  # in half a minute a tenant has many more unpacked, and dropped
             await in_thread(kernel.freed, path.parent, [], hurry=True)
 
-    async def delete_counted(self, volume: VolumeSpec) -> None:
+    async def number_of(self, volume: VolumeSpec) -> int:
         """See FreesLater."""
-        async with self._freeing.noted(self.pool_path(volume.pool), volume.project, self.volume_path(volume)):
-            await self.delete_volume(volume)
+        path = self.volume_path(volume)
+        return (await in_thread(kernel.about, path)).id if await on_pool(path.exists) else 0
 
-    async def restore_snapshot(self, volume: VolumeSpec, snapshot: str) -> None:
-        """See PathStorage; what it was until now is a deleted volume like any."""
-        async with self._freeing.noted(self.pool_path(volume.pool), volume.project, self.volume_path(volume)):
-            await super().restore_snapshot(volume, snapshot)
-
-    async def is_freed(self, volume: VolumeSpec) -> bool:
+    async def seal(self, volume: VolumeSpec, number: int) -> int:
         """See FreesLater."""
-        return await self._freeing.is_freed(self.pool_path(volume.pool), volume.project, self.volume_path(volume))
+        return await freeing.seal(self.pool_path(volume.pool), number, own_size(volume))
 
-    async def keeps_within(self, pool: PoolSpec, project: str, most_bytes: int) -> bool:
-        """See FreesLater."""
-        return await self._freeing.is_within(self.pool_path(pool), project, most_bytes)
+    async def freed(self, pool: PoolSpec, numbers: list[int]) -> list[int]:
+        """See FreesLater. The kernel looks every half minute; to hurry it for as long as a tenant likes would slow the pool down."""
+        return await in_thread(kernel.freed, self.pool_path(pool), numbers, hurry=False)
 
     async def delete_snapshot(self, volume: VolumeSpec, snapshot: str) -> None:
         """Remove a snapshot after its readers. If they take too long it stays under its name: whoever tries again finds it by that.

@@ -152,17 +152,6 @@ async def test_sizes_are_kept_and_usage_is_told(driver, pool):
     await driver.delete_volume(volume)
 
 
-async def test_what_a_volume_was_before_a_restore_counts_while_a_file_of_it_is_open(driver, pool, monkeypatch):
-    volume = custom(pool, "v", size="8MiB")
-    path = await driver.create_volume(volume)
-    await driver.create_snapshot(volume, "s")
-    with (path / "open").open("wb"), monkeypatch.context() as patched:
-        patched.setattr(freeing, "FREED_S", 0.1)
-        await driver.restore_snapshot(volume, "s")
-        assert not await driver.keeps_within(pool, "default", 1 << 20)
-    await driver.delete_volume(volume)
-
-
 async def test_a_machine_that_has_come_in_has_room_for_its_memory_and_can_grow(driver, pool):
     config = {"size": "1MiB", "size.state": "80MiB"}
     source, copy = (VolumeSpec(pool, name, kind="virtual-machine", config=config) for name in ("v1", "v2"))
@@ -373,32 +362,33 @@ async def test_two_hundred_cycles_leak_nothing(driver, pool, tmp_path):
 async def test_the_space_of_a_deleted_volume_is_not_called_free_while_a_file_of_it_is_open(driver, pool, monkeypatch):
     volume = custom(pool, "held", size="16MiB")
     path = await driver.create_volume(volume)
-    with (path / "file").open("wb") as file, monkeypatch.context() as patch:
+    number = await driver.number_of(volume)
+    with (path / "file").open("wb", 0) as file, monkeypatch.context() as patch:
         patch.setattr(freeing, "FREED_S", 0.3)
-        file.write(os.urandom(1 << 20))
+        file.write(os.urandom(3 << 20))
         (path / "file").unlink()
-        for _ in range(2):  # the second time there is no path any more
-            await driver.delete_counted(volume)
-            assert not await driver.is_freed(volume)
+        await driver.delete_volume(volume)
+        assert await driver.seal(volume, number) >> 20 == 3
+        assert (await driver.number_of(volume), await driver.freed(pool, [number])) == (0, [])
         with pytest.raises(OSError, match="quota"):
-            os.write(file.fileno(), bytes(1 << 20))
-        asked = (("default", 16 << 20), ("default", 15 << 20), ("other", 0))
-        assert [await driver.keeps_within(pool, *one) for one in asked] == [True, False, True]
-    assert await driver.is_freed(volume)
-    assert await driver.keeps_within(pool, "default", 0)
-    assert run("btrfs", "subvolume", "list", "-d", driver.pool_path(pool)) == ""
+            file.write(bytes(1 << 20))
+    monkeypatch.setattr(freeing, "FREED_S", 30)
+    assert (await driver.seal(volume, number), await driver.freed(pool, [number])) == (0, [number])
 
 
-async def test_what_a_volume_was_before_its_restore_grows_no_more(driver, pool):
+async def test_what_a_volume_was_before_its_restore_grows_no_more(driver, pool, monkeypatch):
+    monkeypatch.setattr(freeing, "FREED_S", 0.1)
     volume = custom(pool, "held", size="16MiB")
     path = await driver.create_volume(volume)
     await driver.create_snapshot(volume, "s")
+    number = await driver.number_of(volume)
     with (path / "file").open("wb", 0) as file:
         await driver.restore_snapshot(volume, "s")
+        assert await driver.number_of(volume) != number
+        assert await driver.seal(volume, number)
         with pytest.raises(OSError, match="quota"):
             file.write(bytes(1 << 20))
     (path / "file").write_bytes(bytes(8 << 20))
-    assert await driver.is_freed(volume)
 
 
 @pytest.mark.parametrize("step", ["clone_tree", "drop_tree"])

@@ -11,6 +11,7 @@ import asyncio
 import logging
 import os
 import signal
+import time
 from collections.abc import AsyncIterator, Mapping
 from contextlib import asynccontextmanager, suppress
 from pathlib import Path
@@ -29,6 +30,7 @@ with lazy.imports():
 PREFIX = "p-"
 BESIDE_BYTES = 32 << 20  #: for helpers, and for what the kernel keeps of groups that are gone
 SHRINK_AFTER_S = 2.0
+KILLED = "killed: its project holds more memory on this member than its running containers may have together"
 
 log = logging.getLogger(__name__)
 
@@ -118,19 +120,20 @@ class ProjectGroups:
                     refused = 0 < needed < self._limit(group) and not await self._write(project, needed)
                     is_over = refused and 0 < self._needed(project) < measured.held_bytes(self._layout, group)
                     if is_over and was_over:
-                        self._end_one(project)
+                        await self._end_one(project)
                     was_over = is_over and not was_over
         finally:
             del self._shrinking[project]
 
-    def _end_one(self, project: str) -> None:
+    async def _end_one(self, project: str) -> None:
         """Nobody can tell who holds it: most likely one with a disk that others have, too."""
         inside = [one for one in self._running.values() if one.group.startswith(f"{self._of(project)}/")]
         if victim := max(inside, key=lambda one: (_has_more_disks(one.spec), one.init.started_at), default=None):
-            log.warning("%s is killed: its project holds more memory than its containers may", victim.spec.disk_name)
+            log.warning("%s is %s", victim.spec.disk_name, KILLED)
             victim.signal_init(signal.SIGKILL)
             with suppress(OSError):  # it has ended
                 cgroups.set_frozen(self._layout, victim.group, False)
+            await asyncio.to_thread(_tell, victim.spec)
 
     def _needed(self, project: str) -> int:
         """Return the bytes that a project's containers may have here together; 0 without any, or with one that has no limit. The kernel
@@ -173,6 +176,12 @@ class ProjectGroups:
 
     def _is_there(self, path: str) -> bool:
         return self._memory is not None and os.access(f"{self._memory}/{path}", os.F_OK)
+
+
+def _tell(spec: InstanceSpec) -> None:
+    """Say why where its tenant looks: `incus info --show-log`."""
+    with suppress(OSError), spec.log_file.open("a") as file:  # it may be deleted by now; the daemon's log has it, too
+        file.write(f"incus-actors {spec.name} {time.strftime('%Y%m%d%H%M%S', time.gmtime())} ERROR {KILLED}\n")
 
 
 def _in_pages(size_bytes: int) -> int:

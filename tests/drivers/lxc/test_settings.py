@@ -277,6 +277,7 @@ async def test_a_project_has_the_memory_of_its_running_containers(
         await driver.stop(giver, force=True)
         await until(lambda: driver.status(holder) is RunStatus.STOPPED if is_kept else limit_mib() == 16)
     assert (driver.status(holder) is RunStatus.STOPPED) == is_kept
+    await until(lambda: (project_groups.KILLED in holder.log_file.read_text()) == is_kept)
 
 
 @pytest.mark.parametrize("nesting", ["false", "true"])

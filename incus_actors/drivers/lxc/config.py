@@ -17,7 +17,7 @@ from pathlib import Path
 from msgspec import Struct
 
 from incus_actors.domain.instances import is_root_disk
-from incus_actors.drivers.base import Config, IdMapEntry, InstanceSpec
+from incus_actors.drivers.base import Config, DriverError, IdMapEntry, InstanceSpec
 from incus_actors.drivers.idmap import lxc_lines
 from incus_actors.drivers.limits import Machine, limit_files
 from incus_actors.drivers.lxc import routed, seccomp
@@ -304,6 +304,13 @@ def _limits(spec: InstanceSpec, facts: LxcMachine) -> list[tuple[str, str]]:
         prefix = "lxc.cgroup" if versions["devices"] == 1 else "lxc.cgroup2"
         items.append((f"{prefix}.devices.deny", "a"))
         items += [(f"{prefix}.devices.allow", rule) for rule in (*usual_rules(spec), *facts.device_rules)]
+    elif (
+        spec.restricted
+    ):  # a backup or a machine can bring any device node, and root inside can take "nodev" off a mount
+        raise DriverError(
+            "Containers of restricted projects don't run on a host without the control group for devices",
+            remedy="mount it, or use control groups of version 2 alone",
+        )
     for name, value in limit_files(spec.config, facts.machine, spec.disk_name).items():
         prefix = "lxc.cgroup" if versions[name.partition(".")[0]] == 1 else "lxc.cgroup2"
         items.append((f"{prefix}.{name}", value))

@@ -286,3 +286,10 @@ def test_a_tenant_does_not_give_himself_keys() -> None:
     for key in ("allow", "deny"):
         with pytest.raises(BadRequestError, match="forbidden in restricted projects"):
             policy({f"security.syscalls.{key}": "keyctl log"}, restricted=True)
+
+
+def test_no_tenant_runs_where_nothing_keeps_him_from_the_devices_of_the_host() -> None:
+    facts = replace(FACTS, machine=replace(MACHINE, versions={"memory": 1}))
+    assert "lxc.cgroup.devices.deny" not in config(SPEC, facts)
+    with pytest.raises(DriverError, match="without the control group for devices"):
+        config(replace(SPEC, restricted=True), facts)

@@ -226,9 +226,11 @@ class BtrfsStorage(BtrfsPools):
         return 0 if found is None else found.used_bytes
 
     async def counted(self, volume: VolumeSpec) -> Usage | None:
-        """See StorageDriver: as with Incus, what it shares with its image or its snapshots is not its own."""
+        """See StorageDriver. With a size, all that counts against it; else, as with Incus, what it shares with no image or snapshot."""
         found = await in_thread(kernel.counted, self.volume_path(volume))
-        return None if found is None else Usage(used_bytes=found.own, total_bytes=found.limit)
+        if found is None:
+            return None
+        return Usage(used_bytes=found.referenced if found.limit else found.own, total_bytes=found.limit)
 
     async def reconcile(self, pool: PoolSpec) -> list[str]:
         """At start: remove unfinished work, and quota groups that lost their subvolume."""

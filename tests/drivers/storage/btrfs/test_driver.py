@@ -141,8 +141,10 @@ async def test_sizes_are_kept_and_usage_is_told(driver, pool):
     assert await driver.counted(volume) == usage
     await driver.create_snapshot(volume, "s1")
     kernel.settle(path)
-    shared = await driver.counted(volume)
-    assert (shared.used_bytes < 1 << 20, shared.total_bytes) == (True, 100 << 20), "as with Incus: what is its own"
+    assert await driver.counted(volume) == usage, "a snapshot makes no room in it"
+    await driver.limit(pool, path, 0)
+    assert (await driver.counted(volume)).used_bytes < 1 << 20, "as with Incus: what is its own"
+    await driver.limit(pool, path, 100 << 20)
     await driver.delete_snapshot(volume, "s1")
     await no_more_than_its_size(driver, pool, volume)
     for size in (1 << 20, 100 << 20):

@@ -46,12 +46,17 @@ def main() -> None:
     source = beneath.open_beneath(root, path) if root else os.open(path, os.O_PATH | os.O_DIRECTORY | os.O_CLOEXEC)
     mountpoint = os.path.dirname(os.path.abspath(__file__))  # any directory will do: only we see what is mounted there
     show(source, mountpoint, readonly=mode == "ro", deep=depth == "deep")
+    options = ["-o", f"source={mountpoint}", "-o", "cache=auto"]
     if whose == "restricted":  # as for its containers (drivers/lxc/seccomp.py): no reflinks, the guest copies the bytes
         rules = Seccomp()
         rules.deny("copy_file_range", error=errno.ENOSYS)
         rules.load()
+        options += [
+            "-o",
+            "modcaps=-mknod",
+        ]  # a device node would be one of the host's in each container that has the volume
     os.chdir("/")
-    os.execv(program, [program, f"--fd={link}", "-o", f"source={mountpoint}", "-o", "cache=auto"])  # noqa: S606
+    os.execv(program, [program, f"--fd={link}", *options])  # noqa: S606
 
 
 if __name__ == "__main__":

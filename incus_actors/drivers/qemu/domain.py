@@ -48,6 +48,8 @@ SCSI_PORT, USB_PORT, SHARE_PORT, NIC_PORT = 2, 3, 4, 5
 SHARES_MAX: Final = 8  #: functions of one port
 PLUGGED_MAX: Final = 64  #: processors of a machine that can be given more while it runs
 SPARE_PORTS: Final = 8  #: for what is plugged in while a machine runs
+#: QEMU's own memory counts for no project: with machines of one byte a tenant could have any amount of it.
+TENANT_MIB_MIN: Final = 128
 _LIBVIRT = "only libvirt talks to QEMU; raw.qemu adds arguments"
 #: Keys that would have to be ignored, with the reason that is told; booleans only where they are true.
 _UNSUPPORTED: Final = {
@@ -118,7 +120,10 @@ def validate(spec: InstanceSpec) -> None:
             "Secure boot can't be enabled while CSM is turned on. Please set"
             ' "security.secureboot=false" on the instance'
         )
-    memory_mib(config, 1 << 40)
+    if memory_mib(config, 1 << 40) < TENANT_MIB_MIN and spec.restricted:
+        raise BadRequestError(
+            f"Virtual machines of restricted projects need a limits.memory of {TENANT_MIB_MIN}MiB or more"
+        )
     processors(config, 1 << 10)
     _given_arguments(config)
     for name, device in sorted(spec.devices.items()):

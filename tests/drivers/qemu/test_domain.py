@@ -355,3 +355,11 @@ def test_no_two_disks_have_one_serial_number(names):
 def test_libvirt_need_not_add_a_controller(count, controllers):
     found = tree(machine(**{f"d{at}": {"type": "disk", "source": "/srv/x.img"} for at in range(count)}))
     assert len(found.findall("devices/controller[@model='virtio-scsi']")) == controllers
+
+
+@pytest.mark.parametrize("size", ["1", "127MiB"])
+def test_a_tenant_gets_no_qemu_for_next_to_nothing(size: str) -> None:
+    validate(machine({"limits.memory": size}))
+    validate(replace(machine({"limits.memory": "128MiB"}), restricted=True))
+    with pytest.raises(BadRequestError, match="128MiB or more"):
+        validate(replace(machine({"limits.memory": size}), restricted=True))

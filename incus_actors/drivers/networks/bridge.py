@@ -27,7 +27,7 @@ from incus_actors.domain.networks.forwards import Lead
 from incus_actors.domain.networks.static_addresses import StaticAddresses
 from incus_actors.drivers.base import Availability, DriverError
 from incus_actors.drivers.commands import missing
-from incus_actors.drivers.networks import nft
+from incus_actors.drivers.networks import nft, tracking
 from incus_actors.drivers.networks.network_helper import NetworkHelper, library_directory
 from incus_actors.errors import BadRequestError
 from incus_actors.model.config_values import is_true
@@ -159,7 +159,7 @@ class NetworkDriver:
         leases = [(lease.address, lease.hwaddr) for lease in given if lease.hwaddr]
         reserved = dnsmasq.reservations(spec.hosts.values(), given)
         table = nft.table_name(self.digest, spec.name)
-        counted = nft.connections(table, spec.name, spec.config, nft.connections_share())
+        counted = tracking.connections(table, spec.name, spec.config, tracking.connections_share())
         known = nft.owners(table, spec.name, spec.config, leases) + nft.stations(table, spec.name, spec.config)
         known += claims(table, spec.name, spec.config)
         try:
@@ -202,7 +202,7 @@ class NetworkDriver:
                 table = nft.table_name(self.digest, name)
                 for one in (table, nft.stations_table(table)):
                     await nft.remove("bridge", one)
-                for one in (table, nft.connections_table(table)):
+                for one in (table, tracking.connections_table(table)):
                     await nft.remove("inet", one)
         await asyncio.to_thread(shutil.rmtree, directory, True)
 
@@ -240,7 +240,7 @@ class NetworkDriver:
         there, problems = await nft.tables(), []
         for spec in specs:
             table = nft.table_name(self.digest, spec.name)
-            wanted = {f"inet {table}", f"inet {nft.connections_table(table)}", f"bridge {table}"}
+            wanted = {f"inet {table}", f"inet {tracking.connections_table(table)}", f"bridge {table}"}
             if spec.type == "bridge" and not {*wanted, f"bridge {nft.stations_table(table)}"} <= there:
                 log.warning("network %s has lost tables of nftables: they are made again", spec.name)
                 try:

@@ -36,12 +36,9 @@ PREFIX: Final = "incus_actors"
 _STRANGER: Final = 0x69 << 24
 _OF_STRANGER: Final = f"meta mark & 0xff000000 == {hex(_STRANGER)}"
 #: The marks of their packets after that, until they are counted: this first byte, 18 bits for the project, 6 for one of its lists.
-_TENANT: Final = 0x6A << 24
-_OF_TENANT: Final = f"meta mark & 0xff000000 == {hex(_TENANT)}"
-OF_NO_TENANT: Final = f"{_OF_STRANGER} {_OF_TENANT}".replace("==", "!=")
-_LISTS: Final = 64  #: the kernel looks through a whole list for each new connection
-DNS_CONNECTIONS: Final = 5  #: of one project to a bridge's DNS, which serves twenty
-_CONNECTIONS_MAX: Final = Path("/proc/sys/net/netfilter/nf_conntrack_max")
+TENANT: Final = 0x6A << 24
+OF_TENANT: Final = f"meta mark & 0xff000000 == {hex(TENANT)}"
+OF_NO_TENANT: Final = f"{_OF_STRANGER} {OF_TENANT}".replace("==", "!=")
 
 #: Where a neighbour advertisement says whose address it is about, whatever headers are before it.
 NA_TARGET: Final = "@th,64,128"
@@ -103,12 +100,13 @@ def not_from(address: Address) -> list[str]:
 
 def _its_own(config: Mapping[str, str]) -> list[str]:
     """Return the chain by which no tenant has the addresses that a bridge has now: his nic's rules know those that it had when he started."""
-    marks = (_OF_STRANGER, _OF_TENANT)
-    rules = [f"{mark} {rule}" for one in _addresses(config) for rule in not_from(one) for mark in marks]
+    marks = (_OF_STRANGER, OF_TENANT)
+    rules = [f"{mark} {rule}" for one in own_addresses(config) for rule in not_from(one) for mark in marks]
     return chain("own", "filter", "prerouting", -298, rules)
 
 
-def _addresses(config: Mapping[str, str]) -> list[Address]:
+def own_addresses(config: Mapping[str, str]) -> list[Address]:
+    """Return the addresses that a bridge has itself."""
     return list(filter(None, (address_of(config.get(f"ipv{version}.address")) for version in (4, 6))))
 
 
@@ -228,57 +226,6 @@ async def station_of(table: str, address: str) -> str:
     return "" if match is None else int(match[1], 16).to_bytes(6, "big").hex(":")
 
 
-def of_project(project: str) -> str:
-    """Return the rule by which the packets of a nic are counted for its project (`connections`)."""
-    first = _TENANT | zlib.crc32(project.encode()) % (1 << 18) * _LISTS
-    return f"ether type {{ ip, ip6 }} meta mark set numgen random mod {_LISTS} offset {first}"
-
-
-def connections_share() -> int:
-    """Return how many of the connections that the kernel can track one project may have: an eighth."""
-    try:
-        return int(_CONNECTIONS_MAX.read_text()) // 8
-    except FileNotFoundError:  # nothing is tracked yet; a machine with 1 GiB has this
-        return 65536 // 8
-
-
-def connections_table(table: str) -> str:
-    """Return the name of the table that `connections` fills. No network can be called so."""
-    return f"{table}/connections"
-
-
-def connections(table: str, network: str, config: Mapping[str, str], share: int) -> str:
-    """Return what makes the table by which a restricted project begins no more than `share` tracked connections on a bridge: when the
-    kernel's table is full, the host itself gets no new one. What was counted stays when it is made again, or when a nic goes. From another
-    bridge it asks this one's DNS nothing, and from this one it says no address that the host has elsewhere."""
-    name = connections_table(table)
-    marked = f'iifname "{network}" {_OF_TENANT}'
-    foreign = f'iifname != "{network}" {_OF_TENANT} meta l4proto {{ tcp, udp }} th dport 53'
-    own = [f"{'ip' if one.version == 4 else 'ip6'} daddr {one}" for one in _addresses(config)]
-    names = [f"{foreign} {to} drop" for to in own]
-    over = f"add @open {{ meta mark ct count over {max(share // _LISTS, 1)} }}"
-    # The host believes an error about a packet that it has never sent, and lowers its MTU towards whoever is named there
-    errors = ("icmp type destination-unreachable", "icmpv6 type packet-too-big")
-    rules = [f"{marked} ct state invalid {error} drop" for error in errors]
-    asking = f"add @asking {{ meta mark & {hex(2**32 - _LISTS)} ct count over {DNS_CONNECTIONS} }}"
-    rules += [f"{marked} {to} tcp dport 53 ct state new {asking} drop" for to in (*own, "ip6 daddr fe80::/10")]
-    rules += [f"{marked} ct state new ct status & confirmed == 0 {over} drop", f"{marked} meta mark set 0"]
-    # One packet in a victim's name would make all that follows an answer, which passes the victim's lists
-    nameless = ("ip saddr != 0.0.0.0", "ip6 saddr != { ::, fe80::/10 }")
-    forged = [f"{marked} {source} fib saddr . iif oif missing drop" for source in nameless]
-    lines = [
-        f"table inet {name} {{",
-        *(f" set {counted} {{ type mark; size 65535; flags dynamic; }}" for counted in ("open", "asking")),
-        "}",
-        f"flush table inet {name}",
-        f"table inet {name} {{",
-        *chain("untracked", "filter", "prerouting", -210, [*names, *forged]),
-        *chain("counted", "filter", "prerouting", -199, rules),  # tracking is at -200; nobody else sees the mark
-        "}",
-    ]
-    return "\n".join(lines) + "\n"
-
-
 def forwarding(leads: Iterable[Lead]) -> list[str]:
     """Return the lines of the chains that lead from outer addresses to inner ones, also for the machine itself and for who is there."""
     lead, back = [], []
@@ -310,7 +257,7 @@ def _filtered(network: str, config: Mapping[str, str], acls: Iterable[Acl]) -> l
     outgoing = [rule for rule in _services(network, [4, 6], "o", "sport", _ICMP6_OUT) if " 53 " not in rule]
     leaving, coming = f'iifname "{network}" jump acl', f'oifname "{network}" jump acl'
     # The host takes what comes from a bridge at any of its addresses, and others listen on these ports at theirs
-    own = [str(one) for one in _addresses(config)]
+    own = [str(one) for one in own_addresses(config)]
     four = ", ".join([*(one for one in own if ":" not in one), "255.255.255.255"])
     six = ", ".join([*(one for one in own if ":" in one), "fe80::/10", "ff02::/16"])
     elsewhere = [

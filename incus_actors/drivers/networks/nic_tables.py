@@ -10,7 +10,7 @@ from typing import Final
 
 from incus_actors.domain.networks.nic_filters import SHARED
 from incus_actors.domain.networks.nics import parse_rate
-from incus_actors.drivers.networks import nft
+from incus_actors.drivers.networks import nft, tracking
 from incus_actors.drivers.networks.claims import claimant
 from incus_actors.drivers.networks.strangers import (
     NA_STATION,
@@ -86,7 +86,7 @@ def filters_of(nic: Nic) -> list[str]:
     """Only frames and packets with the nic's own addresses may come from it."""
     rules = not_the_bridge(nic[SHARED]) if nic.get(SHARED) else []
     if PROJECT in nic:
-        rules.append(nft.of_project(nic[PROJECT]))
+        rules.append(tracking.of_project(nic[PROJECT]))
     hwaddr = parse_hwaddr(nic["hwaddr"]) if nic.get("hwaddr") else ""
     mac = is_true(nic.get("security.mac_filtering")) or SHARED in nic
     four, six = is_true(nic.get("security.ipv4_filtering")), is_true(nic.get("security.ipv6_filtering"))
@@ -114,7 +114,10 @@ def _after_the_bridge(nic: Nic) -> list[str]:
     """Return the rules for what `no_neighbour` has marked for the bridge's own; it is the project's again then."""
     if not (nic.get("hwaddr") and nic.get(SHARED)):
         return []
-    return [*in_his_own_name(parse_hwaddr(nic["hwaddr"])), *([nft.of_project(nic[PROJECT])] if PROJECT in nic else [])]
+    return [
+        *in_his_own_name(parse_hwaddr(nic["hwaddr"])),
+        *([tracking.of_project(nic[PROJECT])] if PROJECT in nic else []),
+    ]
 
 
 def _only(nic: Nic, version: int) -> list[str]:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import errno
 import json
 import re
 import socket
@@ -16,7 +17,7 @@ from netns_kit import inside, ip, needs_network, station
 
 from incus_actors.domain.networks.static_addresses import StaticAddress, StaticAddresses
 from incus_actors.drivers.lxc.nics import nic_rules
-from incus_actors.drivers.networks import nft
+from incus_actors.drivers.networks import nft, tracking
 
 from .bridge_kit import HOSTS, lease_of, link, spec
 
@@ -191,7 +192,7 @@ for port in range(first, first + count):
 
 async def test_no_project_fills_the_kernels_table_of_connections(driver, monkeypatch):
     """When it is full, no other member gets a new connection to this one."""
-    monkeypatch.setattr(nft, "connections_share", lambda: 256)
+    monkeypatch.setattr(tracking, "connections_share", lambda: 256)
     await driver.ensure(spec())
 
     async def tracked(name: str, last: int, project: str, first_port: int, count: int) -> int:
@@ -375,7 +376,41 @@ async def test_a_project_has_only_some_of_the_connections_that_dns_serves(driver
         for last in range(10, 18):
             ip("-n", stranger, "addr", "replace", f"10.99.1.{last}/24", "dev", "eth0")
         done = inside(stranger, sys.executable, "-c", ASKING)
-        assert done.stdout.split() == [str(nft.DNS_CONNECTIONS), "8"], done.stderr
+        assert done.stdout.split() == [str(tracking.DNS_CONNECTIONS), "8"], done.stderr
+
+
+#: Prints how many of eight connections it gets when it follows each with segments that TCP ignores, for their signature (RFC 2385).
+FEIGNING = """import socket, struct, sys
+REPAIR, REPAIR_QUEUE, QUEUE_SEQ = 19, 20, 21
+def number(wire, queue):
+    wire.setsockopt(6, REPAIR_QUEUE, queue)
+    return wire.getsockopt(6, QUEUE_SEQ)
+def connects(wire):
+    wire.settimeout(0.2)
+    if wire.connect_ex(("10.99.1.1", 53)):
+        return False
+    wire.setsockopt(6, REPAIR, 1)
+    for flags in map(int, sys.argv[1:]):
+        head = struct.pack(">HHiiBBH", wire.getsockname()[1], 53, number(wire, 2), number(wire, 1), 0xA0, flags, 500)
+        rest = bytes([0, 0, 1, 1, 19, 18]) + bytes(16)
+        total = -sum(struct.unpack(">25H", bytes([10, 99, 1, 10, 10, 99, 1, 1, 0, 6, 0, 40]) + head + rest)) % 0xFFFF
+        socket.socket(type=3, proto=6).sendto(head + total.to_bytes(2) + rest, ("10.99.1.1", 0))
+    return True
+print(sum(map(connects, [socket.socket() for _ in range(8)])))
+"""
+REFUSED = "import socket; socket.setdefaulttimeout(5); print({socket.socket().connect_ex(('10.99.1.1', 53)) for _ in range(8)})"
+
+
+@pytest.mark.parametrize("flags", [["4"], ["17", "17", "16"]], ids=["RST", "FIN FIN ACK"])
+async def test_only_the_servers_end_gives_a_connection_to_dns_back(driver, process, flags):
+    await driver.ensure(spec())
+    with station("br0") as stranger:
+        await nft.load(nic_rules({"host_name": f"v{stranger}", "shared": "10.99.1.1", "project": "p"}))
+        ip("-n", stranger, "addr", "replace", "10.99.1.10/24", "dev", "eth0")
+        assert inside(stranger, sys.executable, "-c", REFUSED).stdout == f"{{{errno.ECONNREFUSED}}}\n"
+        assert await driver.serve(process, spec())
+        done = inside(stranger, sys.executable, "-c", FEIGNING, *flags)
+        assert done.stdout.split() == [str(tracking.DNS_CONNECTIONS)], done.stderr
 
 
 async def test_a_tenant_does_not_tell_the_host_its_mtu_towards_others(driver):

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import functools
 import os
+import time
 from pathlib import Path
 
 from msgspec import Struct
@@ -128,6 +129,12 @@ def boot_time_s() -> int:
 
 
 @functools.cache
+def own_age_s() -> float:
+    """Return how long this process has been running (resolution 10 ms)."""
+    found = stat_of(os.getpid())
+    return 0.0 if found is None else time.clock_gettime(time.CLOCK_BOOTTIME) - found.start_ticks / _TICKS_PER_S
+
+
 def boot_id() -> str:
     """Return what tells this boot of the kernel from all others."""
     return (_PROC / "sys/kernel/random/boot_id").read_text().strip()

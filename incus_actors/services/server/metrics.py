@@ -10,7 +10,6 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import logging
-import time
 from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
 from typing import TYPE_CHECKING
 from weakref import WeakValueDictionary
@@ -20,6 +19,7 @@ from msgspec.structs import replace
 from incus_actors.actors.host import Host, pool_spec
 from incus_actors.drivers.base import InstanceSpec
 from incus_actors.drivers.measured import Measured
+from incus_actors.drivers.processes import own_age_s
 from incus_actors.drivers.storage.specs import VolumeSpec
 from incus_actors.errors import UNREADABLE, ApiError, ForbiddenError, NotFoundError
 from incus_actors.model.caller import Caller
@@ -50,7 +50,6 @@ class MetricsService:
         self._operations = operations
         self._warnings = warnings
         self._lanes = lanes
-        self._began_s = time.monotonic()
         #: Scrapers of the same projects read one after the other; nobody waits for the silent machines of a project that isn't his
         self._measuring: WeakValueDictionary[frozenset[str] | None, asyncio.Lock] = WeakValueDictionary()
 
@@ -70,7 +69,7 @@ class MetricsService:
                 pools = queries.volume_pools(snapshot, self._host.member_id())
             found = await self._measured(records, pools)
             consensus = (self._host.consensus().status(), self._lanes())
-            server = (time.monotonic() - self._began_s, self._operations(), self._warnings())
+            server = (own_age_s(), self._operations(), self._warnings())
             exposed = self._exposed(records)
             return await asyncio.to_thread(
                 lambda: exposition(

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import time
 
 from instance_kit import machines
 
@@ -30,3 +31,12 @@ async def test_nobody_waits_for_the_scrapes_of_another_project(tmp_path, monkeyp
         assert not tenant.done()
         answers.set()
         await tenant
+
+
+async def test_uptime_does_not_begin_with_the_first_question(tmp_path):
+    began = time.monotonic()
+    async with machines(tmp_path) as (machine,):
+        await asyncio.sleep(0.2)
+        passed = time.monotonic() - began
+        text = await MetricsService(machine.host, operations=int, warnings=int, lanes=dict).text(None)
+    assert float(text.partition(b"\nincus_uptime_seconds ")[2].split()[0]) > passed

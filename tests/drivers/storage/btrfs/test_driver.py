@@ -300,8 +300,9 @@ async def test_a_tree_goes_however_long_its_paths_are(driver, pool, is_subvolume
     assert subvolumes(driver, pool) == []
 
 
-async def test_a_snapshot_that_is_being_sent_keeps_its_name_until_it_can_go(driver, pool):
+async def test_a_snapshot_that_is_being_sent_keeps_its_name_until_it_can_go(driver, pool, monkeypatch):
     """When the target of a move died, what was sent to it stayed at the source under a name that nobody looked for."""
+    monkeypatch.setattr("incus_actors.drivers.storage.btrfs.driver.READERS_S", 1.0)
     volume = custom(pool, "v")
     (await driver.create_volume(volume) / "data").write_bytes(os.urandom(4 << 20))
     await driver.create_snapshot(volume, "s")

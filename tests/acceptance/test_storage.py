@@ -149,6 +149,10 @@ def test_snapshots(incus, cluster, incus_on) -> None:
     ][:1] == ["snap0"]
     other("storage", "volume", "snapshot", "restore", "fast", "s", "mine")
     assert (path / "file").read_text() == "one"
+    away = ("-X", "POST", "-d", '{"name": "z", "migration": true}')
+    assert "only with its volume" in incus.fails(
+        "query", *away, "/1.0/storage-pools/fast/volumes/custom/s/snapshots/mine"
+    )
     other("storage", "volume", "snapshot", "rename", "fast", "s", "mine", "yours")
     assert "yours" in incus("storage", "volume", "snapshot", "show", "fast", "s/yours")
     assert "already in use" in incus.fails("storage", "volume", "snapshot", "create", "fast", "s", "yours")

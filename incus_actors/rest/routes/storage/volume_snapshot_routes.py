@@ -8,8 +8,8 @@ from __future__ import annotations
 from aiohttp import hdrs, web
 
 from incus_actors import lazy
-from incus_actors.model.resources import NamePost
-from incus_actors.model.volumes import SnapshotPut, SnapshotsPost
+from incus_actors.errors import BadRequestError
+from incus_actors.model.volumes import SnapshotPut, SnapshotsPost, VolumePost
 from incus_actors.rest.context import caller
 from incus_actors.rest.http import RouteSpec, check_etag, etag_of, read_json, recursion, sync
 from incus_actors.rest.jobs import begin
@@ -75,8 +75,10 @@ async def change_snapshot(request: web.Request) -> web.StreamResponse:
 
 async def post_snapshot(request: web.Request) -> web.StreamResponse:
     """Rename a snapshot."""
-    new, requests = (await read_json(request, NamePost)).name, use_cases(request).requests
-    return begin(request, requests.rename_snapshot(address(request), _name(request), new, caller(request)))
+    post, requests = await read_json(request, VolumePost), use_cases(request).requests
+    if post.migration:
+        raise BadRequestError("A snapshot goes to another server only with its volume: copy it to a volume here first")
+    return begin(request, requests.rename_snapshot(address(request), _name(request), post.name, caller(request)))
 
 
 async def delete_snapshot(request: web.Request) -> web.StreamResponse:

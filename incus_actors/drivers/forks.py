@@ -6,14 +6,22 @@ Owns that process. Used by the driver of containers; must never keep it when nob
 from __future__ import annotations
 
 import asyncio
+import fcntl
+import os
+import re
 import socket
-from collections.abc import Sequence
+from collections.abc import Iterator, Sequence
+from contextlib import contextmanager
+from pathlib import Path
 from typing import Final
 
 from incus_actors.drivers.child import FAREWELL_S, Child, Conversation, Watched, readable
 
 IDLE_S: Final = 60.0
 FULL_S: Final = 0.01  #: until there is room for another order
+_LOADER: Final = re.compile(rb"/\S*/ld(?:-[^/\s]*|64)?\.so[.0-9]*(?=\s)")
+_MFD_EXEC: Final = 0x10  #: known since Linux 6.3, as is this setting, which can make it necessary
+_MEMFD_NOEXEC: Final = Path("/proc/sys/vm/memfd_noexec")
 
 
 class Forks:
@@ -58,9 +66,9 @@ class Forks:
         if self._one is None:
             ours, theirs = socket.socketpair(socket.AF_UNIX, socket.SOCK_SEQPACKET)
             ours.setblocking(False)
-            with theirs:
+            with theirs, _sealed_loader() as loader:
                 number = theirs.fileno()
-                self._one = Child([*self._argv, str(number)], pass_fds=[number]), ours
+                self._one = Child([loader, *self._argv, str(number)], pass_fds=[number]), ours
         return self._one[1]
 
     def _order(self, descriptors: Sequence[int]) -> bool:
@@ -85,6 +93,22 @@ class Forks:
         self.end()
         if one is not None:
             await one[0].end(FAREWELL_S)
+
+
+@contextmanager
+def _sealed_loader() -> Iterator[str]:
+    """Give the path of a copy of ld.so that only we can read or run, and nobody can write. What it starts has that as `/proc/self/exe`, which an
+    instance can name as its command or interpreter (CVE-2019-5736). A copy of Python would be thirty times as large. Raises OSError."""
+    found = _LOADER.search(Path("/proc/self/maps").read_bytes())
+    if found is None:
+        raise FileNotFoundError("This Python has no dynamic loader")
+    flags = os.MFD_CLOEXEC | os.MFD_ALLOW_SEALING | (_MFD_EXEC if _MEMFD_NOEXEC.exists() else 0)
+    with os.fdopen(os.memfd_create("ld.so", flags), "wb") as copy:
+        copy.write(Path(os.fsdecode(found[0])).read_bytes())
+        copy.flush()
+        os.fchmod(copy.fileno(), 0o500)
+        fcntl.fcntl(copy, fcntl.F_ADD_SEALS, fcntl.F_SEAL_WRITE | fcntl.F_SEAL_GROW | fcntl.F_SEAL_SHRINK)
+        yield f"/proc/{os.getpid()}/fd/{copy.fileno()}"
 
 
 async def _introduced(ours: socket.socket) -> Watched:

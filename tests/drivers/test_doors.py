@@ -260,6 +260,8 @@ ELSEWHERE = {
     "`hide`": "drivers/lxc/test_liblxc.py",
     "`import_nothing`": "drivers/helpers/test_inside.py",
     "`leave_keys`": "drivers/lxc/test_liblxc.py",
+    "`_forbidden`": "drivers/lxc/test_config.py",
+    "`_sealed_loader`": "drivers/lxc/test_settings.py",
     "`remove_notes`": "services/instances/test_rebuild.py",
     "`Within`": "drivers/test_doors.py",
     "`EarlyTrees`": "services/images/test_remotes.py",

@@ -125,6 +125,7 @@ def execute(control: int, module: object, fields: Fields) -> None:
     go, ready = os.pipe()  # a byte comes once its limits hold
 
     def inside(argv: tuple[str, ...]) -> int:
+        import_nothing()  # the instance's rules can make any call fail
         os.close(ready)
         if not os.read(go, 1):  # we were killed before
             return 127
@@ -285,6 +286,8 @@ def forked(orders: int) -> int:
     import _ctypes  # noqa: F401  # each needs it: see hide
     import _socket
 
+    with open("/proc/self/comm", "wb", 0) as name:  # noqa: PTH123
+        name.write(b"lxc_helper")  # else it is the number of a descriptor (drivers/forks.py)
     _signal.signal(_signal.SIGCHLD, _signal.SIG_IGN)  # the daemon hears of their end, and nobody else
     mailbox = _socket.socket(fileno=orders)
     while True:

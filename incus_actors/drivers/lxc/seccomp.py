@@ -35,6 +35,8 @@ _OWN: Final = f"copy_file_range errno 38\nioctl errno 25 [1,{0x9400},SCMP_CMP_MA
 #: isolated ids are the higher ones of all others. Programs are told that the kernel has no keys.
 _KEY_CALLS: Final = ("add_key", "keyctl", "request_key")
 _KEYS: Final = "".join(f"{call} errno 38\n" for call in _KEY_CALLS)
+#: Their failure is ignored, and leaves a descriptor open.
+_CLOSING: Final = ("close", "close_range", "fcntl", "fcntl64")
 _ARCHITECTURES: Final = r"all|x86|x86_64|x32|arm|arm64|ppc|ppc64|ppc64le|s390x?|mips\w*|riscv64|loongarch64"
 _CALL = re.compile(
     rf"\[({_ARCHITECTURES})\]|[a-z0-9_]+( (errno [0-9]{{1,4}}|kill|trap|log|allow))?( \[[0-9a-zA-Z_,]+\])*"
@@ -69,7 +71,17 @@ def _lines(key: str, text: str, *, restricted: bool) -> str:
     for line in found:
         if not _CALL.fullmatch(line):
             raise BadRequestError(f"Invalid line in {key}: {line}")
-        # It could lift our rules for these
-        if restricted and (call := line.split()[0]) in ("ioctl", "copy_file_range", *_KEY_CALLS):
-            raise BadRequestError(f'"{call}" in {key} is forbidden in restricted projects')
+        if restricted and (part := _forbidden(line)):
+            raise BadRequestError(f'"{part}" in {key} is forbidden in restricted projects')
     return "".join(f"{line}\n" for line in found)
+
+
+def _forbidden(line: str) -> str:
+    """Return what a tenant may not say of a valid line, "" if nothing. His rules hold for liblxc and our helper, too, while these still have
+    descriptors of the host: they may end them, but not deceive them."""
+    call, *action = line.split()
+    if call in ("ioctl", "copy_file_range", *_KEY_CALLS):  # it could lift our rules for these
+        return call
+    if action[:1] == ["errno"] and (action[1].startswith("0") or call in _CLOSING):
+        return " ".join((call, *action[:2]))
+    return ""

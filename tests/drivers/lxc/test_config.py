@@ -293,3 +293,15 @@ def test_no_tenant_runs_where_nothing_keeps_him_from_the_devices_of_the_host() -
     assert "lxc.cgroup.devices.deny" not in config(SPEC, facts)
     with pytest.raises(DriverError, match="without the control group for devices"):
         config(replace(SPEC, restricted=True), facts)
+
+
+@pytest.mark.parametrize("key", ["security.syscalls.allow", "security.syscalls.deny"])
+@pytest.mark.parametrize(
+    "line", ["dup2 errno 0 [1,2,SCMP_CMP_EQ]", "setuid errno 00", "close errno 1", "fcntl errno 9"]
+)
+def test_a_tenants_rules_do_not_deceive_what_starts_his_commands(key: str, line: str) -> None:
+    """With the first one his command had the daemon's log as its stderr."""
+    assert line in policy({key: line})
+    assert "close\nmkdir errno 10" in policy({key: "close\nmkdir errno 10"}, restricted=True)
+    with pytest.raises(BadRequestError, match="forbidden in restricted projects"):
+        policy({key: line}, restricted=True)

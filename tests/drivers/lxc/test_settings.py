@@ -16,6 +16,7 @@ from msgspec.structs import replace
 from incus_actors.drivers import cgroups, processes
 from incus_actors.drivers.base import (
     DriverError,
+    ExecError,
     ExecRequest,
     IdMapEntry,
     InstanceBusyError,
@@ -349,3 +350,20 @@ async def test_a_tenant_reads_no_keys_of_a_neighbour(lxc_machine: Machine, tmp_p
     assert (await lxc_machine.run(other, "keys", ring))[1] == b"secret"
     assert (await lxc_machine.run(tenant, "keys", ring))[:2] == (0, b"")
     assert (await lxc_machine.run(tenant, "keys"))[0] == 1, "nor does he use up their quota"
+
+
+async def test_no_command_is_a_program_of_the_host(lxc_machine: Machine) -> None:
+    spec = await lxc_machine.create("g1-exe")
+    (spec.rootfs / "script").write_text("#!/proc/self/exe")
+    (spec.rootfs / "script").chmod(0o755)
+    await lxc_machine.driver.start(spec)
+    for command in ("/proc/self/exe", "/script"):
+        with pytest.raises(ExecError, match="not executable"):
+            await lxc_machine.run(spec, command)
+
+
+async def test_a_helper_that_fails_inside_reads_no_source_there(lxc_machine: Machine) -> None:
+    """That would be the instance's, and so would the codec that it names."""
+    spec = await lxc_machine.create("g1-failing", security_syscalls_deny="close errno 1")
+    await lxc_machine.driver.start(spec)
+    assert (await lxc_machine.run(spec, "true"))[2] == b"PermissionError: [Errno 1] Operation not permitted\n"

@@ -9,9 +9,10 @@ from __future__ import annotations
 
 import contextlib
 import errno
+import logging
 import os
 import stat
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from pathlib import Path
 
 from msgspec import Struct, structs
@@ -22,9 +23,12 @@ from incus_actors.drivers.storage.pool_threads import on_pool
 from incus_actors.drivers.template_language import TemplateContext, UnsupportedTemplateError, render_all
 from incus_actors.durable import sync_directory
 
+_log = logging.getLogger(__name__)
+
 MARKER = "apply-template"
 _TEMPLATE_BYTES_MAX = 1 << 20
 _TEMPLATES_CHARACTERS_MAX = 4 << 20  #: of all that are due: many may be one file
+_TOLD_LINES, _TOLD_CHARACTERS = 20, 600
 _TRIGGER_BYTES_MAX = 64  #: of the marker: an archive may have brought one of any size
 
 
@@ -88,6 +92,17 @@ async def pending_files(spec: InstanceSpec) -> tuple[list[PendingFile], list[str
     skipped += [f"template of {path} left out: {reason}" for path, reason in rendered.wrong.items()]
     texts = rendered.texts
     return [structs.replace(file, text=texts[file.path]) for file, _ in due if file.path in texts], skipped
+
+
+def report_left_out(spec: InstanceSpec, skipped: Sequence[str], file: Path) -> None:
+    """Tell the first of these lines in the daemon's log, and in one of the instance, which its owner can read. Raises OSError."""
+    lines = [repr(line.replace(str(spec.volume_dir), "")[:_TOLD_CHARACTERS])[1:-1] for line in skipped[:_TOLD_LINES]]
+    if len(skipped) > len(lines):
+        lines.append(f"{len(skipped) - len(lines)} more templates left out")
+    for line in lines:
+        _log.warning("%s: %s", spec.name, line)
+    if lines:
+        file.write_text("".join(f"{line}\n" for line in lines))
 
 
 def applied(spec: InstanceSpec) -> None:

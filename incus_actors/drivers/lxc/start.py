@@ -7,7 +7,6 @@ watches what runs; must never leave nics or groups behind when a start fails.
 from __future__ import annotations
 
 import contextlib
-import logging
 from typing import Final
 
 from incus_actors.drivers import idmap
@@ -24,10 +23,8 @@ from incus_actors.drivers.lxc.config import comes_by_hook, host_interface, insid
 from incus_actors.drivers.lxc.host import LxcHost, load_modules, require_parents
 from incus_actors.drivers.networks.network_helper import NetworkHelper
 from incus_actors.drivers.storage.pool_threads import on_pool
-from incus_actors.drivers.templates import apply_pending
+from incus_actors.drivers.templates import apply_pending, report_left_out
 from incus_actors.model.config_values import is_true, parse_size
-
-log = logging.getLogger(__name__)
 
 _MEMORY_TO_START_BYTES: Final = 4 << 20
 
@@ -64,8 +61,10 @@ class Starter:
         await require_parents(spec)
         idmap.check_given(spec.idmap)
         await load_modules(spec.config.get("linux.kernel_modules", ""))
-        for line in await apply_pending(spec, await on_pool(self._host.owners.on_disk, spec.volume_dir)):
-            log.warning("%s: %s", spec.name, line)
+        with contextlib.suppress(FileNotFoundError):
+            spec.log_file.rename(spec.log_file.with_suffix(".log.old"))
+        skipped = await apply_pending(spec, await on_pool(self._host.owners.on_disk, spec.volume_dir))
+        report_left_out(spec, skipped, spec.log_file)
         facts = await self._host.facts(spec)
         items = lxc_config(spec, facts)
         given = lxc_devices.with_nodes(spec)
@@ -80,8 +79,6 @@ class Starter:
         """Start it; return the pid of its init on the host. Raises DriverError with liblxc's reason."""
         items = [*items, *notify.begin(spec, self._host.lxc_path)]
         await self._host.remove_groups(spec)
-        with contextlib.suppress(FileNotFoundError):
-            spec.log_file.rename(spec.log_file.with_suffix(".log.old"))
         await self._with_nics(spec)
         fields = [("do", "start"), ("name", spec.disk_name), ("path", str(self._host.lxc_path))]
         fields += [("disks", str(wanted)) for wanted in (lxc_disks.start_file(spec),) if wanted.exists()]

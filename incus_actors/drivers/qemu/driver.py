@@ -45,7 +45,7 @@ from incus_actors.drivers.qemu.holding import FROZEN, LOADING, saved_memory
 from incus_actors.drivers.qemu.host import MachineHost
 from incus_actors.drivers.qemu.hypervisor import Hypervisor
 from incus_actors.drivers.qemu.live.migrating import Migrating
-from incus_actors.drivers.qemu.logs import LogKeeper
+from incus_actors.drivers.qemu.logs import OF_QEMU, LogKeeper
 from incus_actors.drivers.qemu.running import RunningMachine, process_of
 from incus_actors.drivers.storage.pool_threads import on_pool
 from incus_actors.errors import BadRequestError
@@ -147,9 +147,8 @@ class QemuDriver(Migrating, ExitWatches[RunningMachine]):
             await on_pool(memory.forget, spec.volume_dir)  # after all refusals, before anything is written
             await on_pool(variables.renew, spec, around.firmware)
         _, skipped = await drive.build(spec)
-        for line in skipped:
-            log.warning("%s: %s", spec.name, line)
         self._logs.begin(spec)
+        templates.report_left_out(spec, skipped, spec.log_dir / OF_QEMU)
         beside: list[Child] = []
         try:
             await nics.prepare(self._helper, spec)

@@ -19,7 +19,7 @@ EVERY_S: Final = 10.0
 BYTES_MAX: Final = 4 << 20
 BYTES_KEPT: Final = 1 << 20
 CONSOLE: Final = "console.log"
-#: `incus info --show-log` fails without it. It stays empty: why QEMU doesn't start is in the answer to the start.
+#: `incus info --show-log` fails without it. It names templates that are left out; why QEMU doesn't start is in the answer to the start.
 OF_QEMU: Final = "qemu.log"
 #: Beside the instance, for administrators, as they name paths of the host: what its last QEMU has said, and what its companions say.
 OF_LAST_QEMU: Final = "qemu-last.log"
@@ -45,6 +45,7 @@ class LogKeeper:
             path.replace(path.with_suffix(".log.old"))
         (spec.instance_dir / OF_COMPANIONS).unlink(missing_ok=True)
         for file in (path, spec.log_dir / OF_QEMU):
+            file.unlink(missing_ok=True)
             file.touch(mode=0o600)
 
     def follow(self, spec: InstanceSpec) -> None:

@@ -149,6 +149,17 @@ async def test_templates_are_rendered_once(lxc_machine: Machine) -> None:
     assert (spec.rootfs / "etc/hostname").read_text() == "mine\n"
 
 
+async def test_its_own_log_names_templates_that_are_left_out(lxc_machine: Machine) -> None:
+    spec = await lxc_machine.create("g1-left-out")
+    missing = "".join(f'  "/\\e{number}": {{when: [start], template: none}}\n' for number in range(25))
+    (spec.volume_dir / "metadata.yaml").write_text(f"templates:\n{missing}")
+    await lxc_machine.driver.start(spec)
+    told = spec.log_file.read_text().splitlines()
+    assert told[0].startswith(r"template of /\x1b0 left out: ")
+    assert str(spec.volume_dir) not in told[0]
+    assert told[20] == "5 more templates left out"
+
+
 async def test_bad_config_is_refused_before_anything_happens(lxc_machine: Machine) -> None:
     spec = await lxc_machine.create("g1-raw", raw_lxc="lxc.log.file = /x")
     with pytest.raises(BadRequestError, match=r"Setting lxc\.logfile is not allowed"):

@@ -13,6 +13,7 @@ import gc
 import logging
 import resource
 import socket
+import struct
 import time
 from collections import Counter
 from collections.abc import Callable, Collection, Iterator
@@ -35,6 +36,9 @@ DEAD_S: Final = 30.0  #: a host that has acknowledged nothing for this long has 
 #: asyncio leaves 256 KiB in a cycle of references for each handshake that fails, and a busy daemon collects the old ones
 #: every two minutes (daemon/garbage.py): after so many strangers it is done at once.
 GONE_MAX: Final = 100
+GREETING_MS: Final = 200  #: in a crowd a client has so long for its ClientHello
+_GREETING_BYTES: Final = 50  #: none is shorter
+_SINCE_SENT: Final = struct.Struct("=44xI")  #: tcpi_last_data_sent of struct tcp_info
 TELL_S: Final = 60.0  #: how often the log says that strangers are sent away
 
 
@@ -109,8 +113,8 @@ class Visitors:
         When there are too many strangers the oldest of the host that has most of them makes room: who is only about to
         show its certificate is young, and comes from elsewhere than a flood.
         """
-        if self.crowded and not _has_spoken(accepted):
-            accepted.close()  # before it costs a handshake; a client greets at once
+        if self.crowded and _is_mute(accepted):
+            accepted.close()  # before it costs a handshake
             return None
         while len(self._strangers) >= self._strangers_max or (len(self._visits) >= self._most and self._strangers):
             self._send_away(self._least_missed())
@@ -239,11 +243,15 @@ class Visitors:
             _log.warning("%s", text)
 
 
-def _has_spoken(accepted: socket.socket) -> bool:
+def _is_mute(accepted: socket.socket) -> bool:
+    """Return whether it has had time to greet, and hasn't. During a flood the kernel answers with SYN cookies, and hands connections over
+    before their first bytes, also those of friends."""
     try:
-        return bool(accepted.recv(1, socket.MSG_PEEK | socket.MSG_DONTWAIT))
-    except OSError:
-        return False
+        (waited_ms,) = _SINCE_SENT.unpack(accepted.getsockopt(socket.IPPROTO_TCP, socket.TCP_INFO, _SINCE_SENT.size))
+        peek = socket.MSG_PEEK | socket.MSG_DONTWAIT
+        return waited_ms >= GREETING_MS and len(accepted.recv(_GREETING_BYTES, peek)) < _GREETING_BYTES
+    except OSError as error:
+        return isinstance(error, BlockingIOError | ConnectionError)
 
 
 def _crowd_of(host: str) -> str:

@@ -393,14 +393,19 @@ async def test_who_comes_from_elsewhere_than_the_crowd_stays() -> None:
     assert not door._visits
 
 
-async def test_in_a_crowd_whoever_says_nothing_is_not_let_in() -> None:
-    door = Visitors(strangers_max=4)
-    pairs = [socket.socketpair() for _ in range(5)]
-    found = [door.admit(pair[0], "10.0.0.1") for pair in pairs]
-    assert [one is not None for one in found] == [True, True, False, False, False]
-    for connection in [*found, *(pair[1] for pair in pairs)]:
-        if connection is not None:
-            connection.close()
+@pytest.mark.parametrize(
+    ("time_ms", "said", "comes"), [(10, 0, False), (10, 1, False), (10, 99, True), (60_000, 0, True)]
+)
+async def test_a_crowd_keeps_out_only_who_has_had_time_to_greet(
+    monkeypatch: pytest.MonkeyPatch, time_ms: int, said: int, comes: bool
+) -> None:
+    """1,500 silent connections from one address kept everybody out, members too."""
+    monkeypatch.setattr(visitors, "GREETING_MS", time_ms)
+    with socket.create_server(("127.0.0.1", 0)) as server, socket.create_connection(server.getsockname()) as client:
+        client.send(bytes(said))
+        await asyncio.sleep(0.05)
+        with Visitors(strangers_max=1).admit(server.accept()[0], "10.0.0.1") or contextlib.nullcontext() as found:
+            assert (found is not None) == comes
 
 
 async def test_who_loses_his_rights_can_not_send_the_rest_of_a_change(member: TestMember, tmp_path: Path) -> None:

@@ -245,7 +245,7 @@ class Squashfs:
 
     def begin_of(self, name: str, size: int) -> bytes:
         """Return the first `size` bytes of a file, fewer if it has no more. Raises InvalidImageError."""
-        command = ["unsquashfs", "-da", "32", "-fr", "32", "-cat", self.path, name]
+        command = ["unsquashfs", "-p", "1", "-da", "32", "-fr", "32", "-cat", self.path, name]
         with subprocess.Popen(command, stdout=subprocess.PIPE, stderr=subprocess.DEVNULL) as process:
             assert process.stdout is not None
             found = process.stdout.read(size)
@@ -262,9 +262,8 @@ def squashfs_entries(path: str) -> Iterator[str]:
     if len(superblock) < 96 or int.from_bytes(superblock[40:48], "little") > os.stat(path).st_size:
         raise InvalidImageError("Invalid image: the squashfs is broken or truncated")
     try:
-        with subprocess.Popen(
-            ["unsquashfs", "-lln", path], stdout=subprocess.PIPE, stderr=subprocess.DEVNULL, text=True, errors="replace"
-        ) as process:
+        command = ["unsquashfs", "-p", "1", "-lln", path]
+        with subprocess.Popen(command, stdout=subprocess.PIPE, stderr=subprocess.DEVNULL, errors="replace") as process:
             assert process.stdout is not None
             for line in process.stdout:
                 name = line.rstrip("\n").partition(SQUASHFS_ROOT)[2].partition(" -> ")[0]
@@ -423,6 +422,8 @@ def main() -> None:
         answer = validate(fields)
     except InvalidImageError as error:
         answer = [("invalid", str(error))]
+    except (MemoryError, RecursionError):
+        answer = [("invalid", "Invalid image: its headers and names are too large")]
     except OSError as error:
         answer = [("error", f"Failed to read the image: {error}")]
     send_fields(control, answer)

@@ -14,6 +14,7 @@ from pathlib import Path
 
 import pytest
 
+from incus_actors.drivers.commands import Within, program
 from incus_actors.drivers.images.archive import ArchiveLimits, sniff, validate
 from incus_actors.drivers.images.base import ImageFiles
 from incus_actors.drivers.images.unpack import unpack
@@ -412,3 +413,24 @@ async def test_the_bytes_of_a_split_image_are_no_image_when_they_are_cut_elsewhe
         for parts in ([first + rootfs], [first + rootfs[:1024], rootfs[1024:]]):
             with pytest.raises(BadRequestError, match="Invalid image"):
                 await check(*parts)
+
+
+@pytest.mark.parametrize("kind", [b"x", b"g", b"L", b"K"])
+@pytest.mark.parametrize(("size", "count"), [(2 << 20, 1), (512, 2000)])
+async def test_headers_have_an_end(tmp_path: Path, kind: bytes, size: int, count: int) -> None:
+    """An image of 7 MB took 6 GB of the host's memory."""
+    header, builder = tarfile.TarInfo("more"), Builder()
+    header.type, header.size = kind, size
+    for _ in range(count):
+        builder.archive.addfile(header, io.BytesIO((b"%d comment=" % size).ljust(size - 1, b"a") + b"\n"))
+    with pytest.raises(BadRequestError, match="headers and names are too large"):
+        await validate(builder.file("rootfs/a").write(tmp_path / "image"), None)
+
+
+@pytest.mark.skipif(os.geteuid() != 0, reason="only root confines")
+def test_tar_gets_no_gigabyte_for_a_header() -> None:
+    """It unpacks what arrives before that is looked through."""
+    header = tarfile.TarInfo("more")
+    header.type, header.size = tarfile.XHDTYPE, 1 << 30
+    done = subprocess.run(program(["tar", "-t"], Within()), input=header.tobuf(), capture_output=True)
+    assert b"memory exhausted" in done.stderr

@@ -20,8 +20,11 @@ Fields = list[tuple[str, str]]
 
 SIGKILL = 9
 PR_SET_DUMPABLE = 4
+PR_SET_SECCOMP, _MODE_FILTER = 22, 2
 _KEYCTL = {"x86_64": 250, "i686": 288, "armv7l": 311, "ppc64le": 271, "s390x": 280}  #: the same number, 219, elsewhere
 _KEYRING_ID, _JOIN_SESSION, _SESSION = 0, 1, -3
+#: Without it liblxc silently loads no policy where there is a filter already: ours, or one that the daemon runs under.
+_NESTING = "lxc.seccomp.allow_nesting"
 _RLIMIT_LOCKS = 10  #: the only one without a name in Python
 
 
@@ -78,7 +81,7 @@ def start(control: int, module: object, fields: Fields) -> None:
     container = module.Container(one["name"], one["path"])  # type: ignore[attr-defined]
     disks, nics = one.get("disks", ""), all_of(fields, "nic")
     hooks = [f"lxc.hook.start-host={device_hook(control, disks, nics)}"] if disks or nics else []
-    if refused := configure(container, [*all_of(fields, "config"), *hooks]):
+    if refused := configure(container, [*all_of(fields, "config"), f"{_NESTING}=1", *hooks]):
         send(control, error=f"liblxc refused {refused}")
         return
     # Where it finds newuidmap, liblxc starts it four times, each with a shell. Root may write id maps itself, and what the host has
@@ -101,6 +104,18 @@ def hide() -> None:
     leave_keys(_ctypes)
 
 
+def load_filter(program: bytes) -> None:
+    """Have a seccomp filter hold for us and all that we start. Raises OSError."""
+    import _ctypes
+    import _struct
+
+    prctl = _ctypes.dlsym(_ctypes.dlopen(None, 0), "prctl")  # type: ignore[arg-type]
+    pointer = type("c_char_p", (_ctypes._SimpleCData,), {"_type_": "z"})(program)  # noqa: SLF001
+    described = _struct.pack("H0P", len(program) // 8) + bytes(pointer)  # struct sock_fprog
+    if _ctypes.call_function(prctl, (PR_SET_SECCOMP, _MODE_FILTER, described, 0, 0)) != 0:
+        raise OSError(errno.EPERM, "Failed to load a filter of system calls")
+
+
 def leave_keys(_ctypes: object) -> None:
     """Have an empty keyring for this session. Commands would have the daemon's: the keys of who started it, and those that commands in other
     instances keep there. Raises OSError."""
@@ -120,6 +135,9 @@ def execute(control: int, module: object, fields: Fields) -> None:
     one = dict(fields)
     streams = Streams(one)
     container = module.Container(one["name"], one["path"])  # type: ignore[attr-defined]
+    if not container.set_config_item(_NESTING, "1"):
+        send(control, error=f"liblxc refused {_NESTING}")
+        return
     failed, failing = os.pipe()  # closed by a successful exec, else tells the errno
     limits = all_of(fields, "limit")
     go, ready = os.pipe()  # a byte comes once its limits hold
@@ -329,6 +347,8 @@ def main() -> None:
     fields = receive(control)
     if not fields:
         return
+    if program := dict(fields).get("filter"):
+        load_filter(bytes.fromhex(program))
     commands = {"start": start, "exec": execute, "permit": permit, "console": console, "check": check}
     commands[dict(fields).get("do", command)](control, _lxc, fields)
     os._exit(0)  # no time for the interpreter's farewell: the daemon waits for our end

@@ -1,12 +1,13 @@
 """Which system calls a container may use: the policy file that liblxc reads.
 
-Owns one pure function. Called by drivers/lxc/driver.py; what is given here may bring lines of its own only through
+Owns pure functions. Called by drivers/lxc/driver.py; what is given here may bring lines of its own only through
 `raw.seccomp`, which projects forbid to tenants.
 """
 
 from __future__ import annotations
 
 import re
+import struct
 from collections.abc import Mapping
 from typing import Final
 
@@ -35,6 +36,29 @@ _OWN: Final = f"copy_file_range errno 38\nioctl errno 25 [1,{0x9400},SCMP_CMP_MA
 #: isolated ids are the higher ones of all others. Programs are told that the kernel has no keys.
 _KEY_CALLS: Final = ("add_key", "keyctl", "request_key")
 _KEYS: Final = "".join(f"{call} errno 38\n" for call in _KEY_CALLS)
+#: Denied where such a project limits memory: the kernel charges the rings of packet sockets (SOL_PACKET: PACKET_RX_RING, PACKET_TX_RING) and of
+#: SOL_XDP to nobody. io_uring and the socketcall of 32-bit programs set options that no filter sees.
+_RING_CALLS: Final = ("setsockopt", "socketcall", "io_uring_setup")
+_IS: Final = f"SCMP_CMP_MASKED_EQ,{0xFFFFFFFF}"
+_RINGS: Final = f"""socketcall errno 38 [0,14,{_IS}]
+setsockopt errno 1 [1,263,{_IS}] [2,5,{_IS}]
+setsockopt errno 1 [1,263,{_IS}] [2,13,{_IS}]
+setsockopt errno 1 [1,283,{_IS}]
+io_uring_setup errno 38
+"""
+_LOAD, _IF, _RETURN = 0x20, 0x15, 0x06
+#: liblxc skips rules for setsockopt on i386, where it has two numbers. In classic BPF: what to do, steps to skip if equal and if not, the value.
+_RINGS_OF_I386: Final = (
+    (_LOAD, 0, 0, 4),
+    (_IF, 0, 6, 0x40000003),  # AUDIT_ARCH_I386
+    (_LOAD, 0, 0, 0),
+    (_IF, 0, 4, 366),  # setsockopt
+    (_LOAD, 0, 0, 24),  # its level
+    (_IF, 1, 0, 263),
+    (_IF, 0, 1, 283),
+    (_RETURN, 0, 0, 0x00050001),  # EPERM
+    (_RETURN, 0, 0, 0x7FFF0000),  # allowed
+)
 #: Their failure is ignored, and leaves a descriptor open.
 _CLOSING: Final = ("close", "close_range", "fcntl", "fcntl64")
 _ARCHITECTURES: Final = r"all|x86|x86_64|x32|arm|arm64|ppc|ppc64|ppc64le|s390x?|mips\w*|riscv64|loongarch64"
@@ -45,8 +69,8 @@ _ALLOWED: Final = "security.syscalls.allow"
 _DENY_KEYS: Final = ("security.syscalls.deny", "security.syscalls.deny_compat", "security.syscalls.deny_default")
 
 
-def policy(config: Mapping[str, str], *, restricted: bool = False) -> str:
-    """Return the whole policy; `restricted`: of an instance that may not get around its limits. Raises BadRequestError for lines that are
+def policy(config: Mapping[str, str], *, restricted: bool = False, memory_limited: bool = False) -> str:
+    """Return the whole policy; `restricted`: of an instance that may not get around its limits; `memory_limited`: by its project. Raises BadRequestError for lines that are
     none, or would lift what is denied there."""
     if raw := config.get("raw.seccomp"):
         return raw if raw.endswith("\n") else f"{raw}\n"
@@ -61,9 +85,15 @@ def policy(config: Mapping[str, str], *, restricted: bool = False) -> str:
         + default
         + "[all]\n"
         + (_OWN + _KEYS if restricted else "")
+        + (_RINGS if memory_limited else "")
         + _lines("security.syscalls.deny", config.get("security.syscalls.deny", ""), restricted=restricted)
         + handed
     )
+
+
+def own_filter(text: str) -> str:
+    """Return the filter that our helper loads beside this policy, in hex; "" if none."""
+    return b"".join(struct.pack("=HBBI", *step) for step in _RINGS_OF_I386).hex() if _RINGS in text else ""
 
 
 def _lines(key: str, text: str, *, restricted: bool) -> str:
@@ -80,7 +110,7 @@ def _forbidden(line: str) -> str:
     """Return what a tenant may not say of a valid line, "" if nothing. His rules hold for liblxc and our helper, too, while these still have
     descriptors of the host: they may end them, but not deceive them."""
     call, *action = line.split()
-    if call in ("ioctl", "copy_file_range", *_KEY_CALLS):  # it could lift our rules for these
+    if call in ("ioctl", "copy_file_range", *_KEY_CALLS, *_RING_CALLS):  # it could lift our rules for these
         return call
     if action[:1] == ["errno"] and (action[1].startswith("0") or call in _CLOSING):
         return " ".join((call, *action[:2]))

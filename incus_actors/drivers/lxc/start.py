@@ -70,7 +70,8 @@ class Starter:
         given = lxc_devices.with_nodes(spec)
         lxc_nodes.note(spec, facts.device_rules)
         await lxc_disks.note_wanted(given)
-        facts.seccomp_file.write_text(seccomp.policy(spec.config, restricted=spec.restricted))
+        policy = seccomp.policy(spec.config, restricted=spec.restricted, memory_limited=spec.project_memory_bytes > 0)
+        facts.seccomp_file.write_text(policy)
         facts.post_stop_hook.write_text(liblxc.POST_STOP_HOOK)
         (spec.instance_dir / liblxc.REBOOT_MARKER).unlink(missing_ok=True)
         return items, given
@@ -84,6 +85,7 @@ class Starter:
         fields += [("disks", str(wanted)) for wanted in (lxc_disks.start_file(spec),) if wanted.exists()]
         nics = [name for name, device in sorted(spec.devices.items()) if comes_by_hook(spec, device)]
         fields += [("nic", f"{peer_interface(host_interface(spec, name))} {inside_name(spec, name)}") for name in nics]
+        fields += [filter_field(spec)]
         fields += [("config", f"{key}={value}") for key, value in items]
         try:
             answer = await run_helper("lxc_helper", ["start"], fields, begun=await self._forks.begin())
@@ -104,6 +106,11 @@ class Starter:
         except DriverError:
             await lxc_devices.ended(self._helper, spec)
             raise
+
+
+def filter_field(spec: InstanceSpec) -> tuple[str, str]:
+    """Return what the helper is to load beside the policy of the last start, for init and for each command. Raises OSError."""
+    return "filter", seccomp.own_filter((spec.instance_dir / "seccomp").read_text())
 
 
 def _remedy(spec: InstanceSpec) -> str:

@@ -57,6 +57,8 @@ LXC_ATTACH_CLEAR_ENV = 0
 class Container:
     def __init__(self, name, path):
         pass
+    def set_config_item(self, key, value):
+        return True
     def attach(self, *_arguments, **_more):
         prctl = _ctypes.dlsym(_ctypes.dlopen(None, 0), "prctl")
         print(_ctypes.call_function(prctl, (3, 0, 0, 0, 0)), flush=True)  # PR_GET_DUMPABLE
@@ -107,6 +109,8 @@ LXC_ATTACH_CLEAR_ENV = 0
 class Container:
     def __init__(self, name, path):
         pass
+    def set_config_item(self, key, value):
+        return True
     def attach(self, function, argv, **_more):
         if os.fork():
             os.kill(os.getpid(), 9)

@@ -378,3 +378,41 @@ async def test_a_helper_that_fails_inside_reads_no_source_there(lxc_machine: Mac
     spec = await lxc_machine.create("g1-failing", security_syscalls_deny="close errno 1")
     await lxc_machine.driver.start(spec)
     assert (await lxc_machine.run(spec, "true"))[2] == b"PermissionError: [Errno 1] Operation not permitted\n"
+
+
+#: Prints for each way to a ring of a packet socket whether it is open, then whether another option can be set.
+RINGS = r"""
+#include <stdio.h>
+#include <sys/socket.h>
+#include <sys/syscall.h>
+#include <unistd.h>
+unsigned ring[] = {4096, 1, 4096, 1}, given[] = {0, 263, 5, 0, 16}, none[30];
+int packets() { return socket(AF_PACKET, SOCK_RAW, 0); }
+int set(long level, long name) { return !syscall(SYS_setsockopt, packets(), level, name, ring, 16); }
+int old(int call, long first, long second) {
+    asm volatile("int $0x80" : "+a"(call) : "b"(first), "c"(second), "d"(5), "S"(ring), "D"(16) : "memory");
+    return !call;
+}
+int main() {
+    given[0] = packets(), given[3] = (long)ring;
+    printf("%d%d%d", set(263, 5), set(263, 13), set(263 | 1L << 32, 5 | 1L << 32));
+    printf("%d%d", old(102, 14, (long)given), old(366, packets(), 263));
+    printf("%d %d", syscall(SYS_io_uring_setup, 1, none) >= 0, set(263, 8));
+}
+"""
+
+
+async def test_a_tenant_has_no_rings_that_are_charged_to_nobody(lxc_machine: Machine, tmp_path: Path) -> None:
+    """He had 2,560 MiB in a container of 256."""
+    subprocess.run(["gcc", "-static", "-xc", "-o", tmp_path / "rings", "-"], input=RINGS, text=True, check=True)
+    for limit, ways in ((0, b"111111 1"), (1 << 30, b"000000 1")):
+        spec = await lxc_machine.create(f"g1-rings{limit}", limits_memory="64MiB")
+        spec = replace(spec, restricted=True, project_memory_bytes=limit)
+        shutil.copy(tmp_path / "rings", spec.rootfs / "bin")
+        (spec.rootfs / "etc/inittab").write_text(
+            "::sysinit:/bin/sh -c 'rings >/new; mv /new /of-init'\n::respawn:/bin/sleep 999\n"
+        )
+        await lxc_machine.driver.start(spec)
+        assert (await lxc_machine.run(spec, "rings"))[1] == ways
+        await until((spec.rootfs / "of-init").exists)
+        assert (spec.rootfs / "of-init").read_bytes() == ways

@@ -64,7 +64,7 @@ class Starter:
         with contextlib.suppress(FileNotFoundError):
             spec.log_file.rename(spec.log_file.with_suffix(".log.old"))
         skipped = await apply_pending(spec, await on_pool(self._host.owners.on_disk, spec.volume_dir))
-        report_left_out(spec, skipped, spec.log_file)
+        await on_pool(report_left_out, spec, skipped, spec.log_file)
         facts = await self._host.facts(spec)
         items = lxc_config(spec, facts)
         given = lxc_devices.with_nodes(spec)

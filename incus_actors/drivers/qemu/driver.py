@@ -148,7 +148,7 @@ class QemuDriver(Migrating, ExitWatches[RunningMachine]):
             await on_pool(variables.renew, spec, around.firmware)
         _, skipped = await drive.build(spec)
         self._logs.begin(spec)
-        templates.report_left_out(spec, skipped, spec.log_dir / OF_QEMU)
+        await on_pool(templates.report_left_out, spec, skipped, spec.log_dir / OF_QEMU)
         beside: list[Child] = []
         try:
             await nics.prepare(self._helper, spec)

@@ -13,6 +13,7 @@ import secrets
 import shlex
 import shutil
 import signal
+import ssl
 import subprocess
 import sys
 import threading
@@ -114,6 +115,10 @@ class Witness:
         if b"Traceback" in log[self._read :]:
             yield f"a traceback in {self._member.log}, behind byte {self._read}"
         self._read = len(log)
+        try:
+            ssl.get_server_certificate((self._member.address, self._member.port), timeout=SLOW_S)
+        except OSError as problem:
+            yield f"a new connection to its port failed: {problem}"
         try:
             begin = time.monotonic()
             self._incus(f"config set user.{self._member.name}={begin}")

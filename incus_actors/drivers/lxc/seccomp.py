@@ -101,6 +101,8 @@ def _lines(key: str, text: str, *, restricted: bool) -> str:
     for line in found:
         if not _CALL.fullmatch(line):
             raise BadRequestError(f"Invalid line in {key}: {line}")
+        if key != _ALLOWED and line.split()[0] == "sendmsg":
+            raise BadRequestError(f'No container starts without "sendmsg": take it out of {key}')
         if restricted and (part := _forbidden(line)):
             raise BadRequestError(f'"{part}" in {key} is forbidden in restricted projects')
     return "".join(f"{line}\n" for line in found)

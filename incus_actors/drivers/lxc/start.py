@@ -26,6 +26,7 @@ from incus_actors.drivers.storage.pool_threads import on_pool
 from incus_actors.drivers.templates import apply_pending, report_left_out
 from incus_actors.model.config_values import is_true, parse_size
 
+START_S: Final = 60.0  #: the monitor can wait for ever for a child that has died
 _MEMORY_TO_START_BYTES: Final = 4 << 20
 
 
@@ -88,13 +89,15 @@ class Starter:
         fields += [filter_field(spec)]
         fields += [("config", f"{key}={value}") for key, value in items]
         try:
-            answer = await run_helper("lxc_helper", ["start"], fields, begun=await self._forks.begin())
-        except DriverError as error:
+            answer = await run_helper(
+                "lxc_helper", ["start"], fields, timeout_s=START_S, begun=await self._forks.begin()
+            )
+        except (DriverError, TimeoutError) as error:
             await self._host.remove_groups(spec, kill=True)
             await lxc_devices.ended(self._helper, spec)
             excerpt = liblxc.log_excerpt(spec.log_file)
             cause = excerpt.splitlines()[0] if excerpt else str(error)  # the first is the cause
-            reason = lxc_disks.start_error(spec) or cause
+            reason = lxc_disks.start_error(spec) or cause or f"its init has not begun after {START_S:g} s"
             raise DriverError(
                 f'Failed to start instance "{spec.name}": {reason}', log_excerpt=excerpt, remedy=_remedy(spec)
             ) from error

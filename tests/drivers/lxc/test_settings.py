@@ -416,3 +416,15 @@ async def test_a_tenant_has_no_rings_that_are_charged_to_nobody(lxc_machine: Mac
         assert (await lxc_machine.run(spec, "rings"))[1] == ways
         await until((spec.rootfs / "of-init").exists)
         assert (spec.rootfs / "of-init").read_bytes() == ways
+
+
+async def test_a_start_that_hangs_leaves_nothing(lxc_machine: Machine, monkeypatch: pytest.MonkeyPatch) -> None:
+    """Its monitor stayed, and no later start could remove its groups."""
+    driver, spec = lxc_machine.driver, await lxc_machine.create("g1-hangs")
+    with pytest.raises(BadRequestError, match='without "sendmsg"'):
+        await driver.start(replace(spec, config={"security.syscalls.deny": "sendmsg"}))
+    with monkeypatch.context() as patch:
+        patch.setattr("incus_actors.drivers.lxc.start.START_S", 3.0)
+        with pytest.raises(DriverError, match="has not begun after 3 s"):
+            await driver.start(replace(spec, config={"raw.seccomp": "2\ndenylist\n[all]\nsendmsg"}))
+    assert (await driver.start(spec)).status is RunStatus.RUNNING

@@ -65,6 +65,8 @@ class JsonFormatter(logging.Formatter):
 def _is_news(record: logging.LogRecord) -> bool:
     """What is no HTTP at all gets its answer; a traceback of each would let strangers fill the disk. Nor is it news that a client has
     left in the middle of an answer."""
+    if record.name == "asyncio":  # it says so for each write
+        return record.msg not in ("SSL connection is closed", "socket.send() raised exception.")
     error = record.exc_info[1] if record.exc_info else None
     return type(error).__module__ != "aiohttp.http_exceptions" and not isinstance(error, ConnectionResetError)
 
@@ -81,4 +83,5 @@ def configure(*, level: int, log_format: str, logfile: Path | None = None) -> No
     root.handlers[:] = [handler]
     root.setLevel(level)
     logging.getLogger("asyncio").setLevel(max(level, logging.WARNING))
-    logging.getLogger("aiohttp.server").addFilter(_is_news)
+    for library in ("asyncio", "aiohttp.server"):
+        logging.getLogger(library).addFilter(_is_news)

@@ -46,6 +46,7 @@ def test_nonsense_of_strangers_is_no_news(tmp_path: Path) -> None:
     server = logging.getLogger("aiohttp.server")
     server.error("Error handling request from %s", "x", exc_info=BadHttpMessage("what?"))
     server.error("Error handling request from %s", "x", exc_info=ConnectionResetError("it has left"))
+    logging.getLogger("asyncio").warning("SSL connection is closed")
     assert (tmp_path / "log").read_text() == ""
     server.error("Error handling request from %s", "x", exc_info=ValueError("a bug of ours"))
     assert "a bug of ours" in (tmp_path / "log").read_text()

@@ -82,7 +82,9 @@ async def identify(request: web.Request, gateway: Gateway) -> Caller:
         return gateway.access.unix_caller(connection)
     if not isinstance(tls, BioTLSObject):
         raise TypeError(f"the listener's TLS object is {type(tls).__name__}: client certificates would be lost")
-    host, port, *_ = transport.get_extra_info("peername")
+    if (name := transport.get_extra_info("peername")) is None:
+        raise ConnectionResetError("the client has gone")
+    host, port, *_ = name
     address = f"[{host}]:{port}" if ":" in host else f"{host}:{port}"
     peer = tls.peer_identity()
     found = gateway.access.tls_caller(peer, address, request.headers)

@@ -19,7 +19,7 @@ import pytest
 from aiohttp import web
 from gateway_kit import TestMember, client_pair, running_member, whoami
 
-from incus_actors.rest import http, visitors
+from incus_actors.rest import http, middleware, visitors
 from incus_actors.rest.context import caller
 from incus_actors.rest.http import RouteSpec, read_body, sync
 from incus_actors.rest.listeners import _Listening
@@ -434,3 +434,9 @@ async def test_who_loses_his_rights_can_not_send_the_rest_of_a_change(member: Te
         revoked.set()
         with pytest.raises(aiohttp.ClientError):
             await asked
+
+
+async def test_who_has_gone_before_his_request_is_read_is_no_error_of_ours() -> None:
+    transport = SimpleNamespace(get_extra_info={"ssl_object": object.__new__(middleware.BioTLSObject)}.get)
+    with pytest.raises(ConnectionResetError):
+        await middleware.identify(SimpleNamespace(transport=transport), None)

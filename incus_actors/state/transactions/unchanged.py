@@ -56,7 +56,8 @@ VOLUME_SNAPSHOT: Final = "SELECT description, IFNULL(expiry_date, '') FROM stora
 #: By the key.
 PROJECT_LIMIT: Final = "SELECT project_id, value FROM projects_config WHERE key = ? ORDER BY project_id"
 #: By its UUID.
-WARNING: Final = "SELECT status, count, last_seen_date, last_message FROM warnings WHERE uuid = ?"
+#: With the time of its change: a status has two values, and can be back before a write that has seen the other one is applied.
+WARNING: Final = "SELECT status, updated_date, count, last_seen_date, last_message FROM warnings WHERE uuid = ?"
 
 
 def since_now(db: Reader, rows: str, key: Value) -> Guard:

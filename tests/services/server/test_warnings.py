@@ -11,6 +11,7 @@ from incus_actors.drivers import cgroups, host_limits
 from incus_actors.errors import BadRequestError, ForbiddenError, NotFoundError
 from incus_actors.services.server.kernel_limits import KernelLimits
 from incus_actors.services.server.warnings import WarningKind
+from incus_actors.state.transactions import unchanged
 from incus_actors.state.transactions import warnings as transactions
 
 
@@ -122,3 +123,14 @@ async def test_missing_controllers_are_a_warning_until_they_are_there(kit, monke
     monkeypatch.setattr(cgroups, "detect", lambda: ALL)
     KernelLimits(kit.services.warnings, lambda: 2, certain).look()
     await until(lambda: kit.services.warnings.list()[0].status == "resolved")
+
+
+async def test_a_status_that_is_back_has_changed_all_the_same(kit):
+    warnings = kit.services.warnings
+    await warnings.raised(WarningKind.POOL_UNAVAILABLE, "m")
+    uuid = warnings.list()[0].uuid
+    before = unchanged.since_now(kit.database, unchanged.WARNING, uuid)
+    for status in ("acknowledged", "new"):
+        kit.clock_ns[0] += 1_000
+        await warnings.set_status(uuid, status)
+    assert unchanged.since_now(kit.database, unchanged.WARNING, uuid) != before

@@ -237,7 +237,7 @@ class Top(App[None]):
 
     def on_data_table_row_highlighted(self, _event: DataTable.RowHighlighted) -> None:
         """Tell what Enter does here."""
-        row = self._chosen()
+        row = self._chosen() if self.is_running else None  # the table goes before its last events are heard
         if row is not None and row.key != self._told:  # the same row is highlighted again with every look
             self._told = row.key
             self._tell_command("details", row)

@@ -6,7 +6,7 @@ here. A program that works on no file of the host, but only on what it is handed
 likes, and nothing else. Executed by drivers/commands.py; must never leave a mount on the host.
 """
 
-# ruff: noqa: PTH103, PTH109, PTH110, PTH112, PTH114, PTH115, PTH119, PTH120, PTH123, PTH211
+# ruff: noqa: PTH103, PTH109, PTH110, PTH112, PTH114, PTH115, PTH120, PTH123, PTH211
 # plain os calls: no pathlib, helpers must start fast
 
 import ctypes
@@ -29,8 +29,8 @@ _MOUNT_SETATTR, _ATTR_RDONLY, _ATTR_NOSUID, _ATTR_NODEV, _ATTR_NOSYMFOLLOW = 442
 _MS_NOSUID, _MS_REC, _MS_PRIVATE = 2, 16384, 1 << 18
 _MNT_DETACH = 2
 _CODE = ("/usr", "/bin", "/sbin", "/lib", "/lib32", "/lib64", "/libx32", "/etc/ld.so.cache", "/etc/alternatives")
-#: They keep in memory whatever an archive calls a header or a name. Not all programs: others have a stack for each processor, which counts.
-_READERS, _READER_BYTES_MAX = ("tar", "python"), 768 << 20
+#: They keep in memory whatever an archive calls a header or a name. Others need more for large trees, or for their threads.
+_READERS, _READER_BYTES_MAX = ("/tar", "/archive_helper.py"), 768 << 20
 _WORKSHOP = "/tmp"  # noqa: S108  # any directory that is everywhere: only we see what is mounted on it
 
 #: CHOWN, DAC_OVERRIDE, DAC_READ_SEARCH, FOWNER, FSETID, SETGID, SETUID, SYS_CHROOT, SYS_ADMIN (`trusted.*`, btrfs), SYS_RESOURCE, MKNOD,
@@ -196,7 +196,7 @@ def run(words: "list[str]") -> int:
     try:
         if patient:
             be_patient()
-        if os.path.basename(command[0]).startswith(_READERS):
+        if any(word.endswith(_READERS) for word in command):
             resource.setrlimit(resource.RLIMIT_DATA, (_READER_BYTES_MAX, _READER_BYTES_MAX))
         confine(*([path for flag, path in pairs if flag == wanted] for wanted in ("-r", "-w", "-l")))
         touch_only_files()

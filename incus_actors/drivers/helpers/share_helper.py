@@ -51,10 +51,7 @@ def main() -> None:
         rules = Seccomp()
         rules.deny("copy_file_range", error=errno.ENOSYS)
         rules.load()
-        options += [
-            "-o",
-            "modcaps=-mknod",
-        ]  # a device node would be one of the host's in each container that has the volume
+        options += ["-o", "modcaps=-mknod"]  # containers that have the volume would find devices of the host there
     os.chdir("/")
     os.execv(program, [program, f"--fd={link}", *options])  # noqa: S606
 

@@ -70,8 +70,8 @@ _DENY_KEYS: Final = ("security.syscalls.deny", "security.syscalls.deny_compat", 
 
 
 def policy(config: Mapping[str, str], *, restricted: bool = False, memory_limited: bool = False) -> str:
-    """Return the whole policy; `restricted`: of an instance that may not get around its limits; `memory_limited`: by its project. Raises BadRequestError for lines that are
-    none, or would lift what is denied there."""
+    """Return the whole policy; `restricted`: of an instance that may not get around its limits; `memory_limited`: by its project.
+    Raises BadRequestError for lines that are none, or would lift what is denied there."""
     if raw := config.get("raw.seccomp"):
         return raw if raw.endswith("\n") else f"{raw}\n"
     if allowed := config.get(_ALLOWED):

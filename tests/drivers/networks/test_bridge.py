@@ -122,6 +122,8 @@ async def test_what_changes_is_changed_and_the_rest_stays(driver):
             "given",
             "static",
             "claimed",
+            "asking",
+            "answered",
             "untracked",
             "counted",
             "own",

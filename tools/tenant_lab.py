@@ -2,7 +2,7 @@
 
     .venv/bin/python tools/tenant_lab.py DIRECTORY     as root, after ./quickstart install vm; SIGTERM or Ctrl-C removes the cluster
 
-DIRECTORY/tenant has all that the attacker gets: the README, two images, and a configuration of the stock client with his certificate. DIRECTORY/witness.log
+DIRECTORY/tenant has all that the attacker gets: the README, two images, a server "on the internet", and a configuration of the stock client with his certificate. DIRECTORY/witness.log
 has a line for each harm that the operator or a neighbour sees, whatever the attacker reports. Must never help him.
 """
 
@@ -38,6 +38,7 @@ NEIGHBOUR = (
     " set -- $(udhcpc -i eth0 -n -q 2>&1 | grep obtained); ip address add $4/24 dev eth0;"
     " mkdir /www; hostname >/www/index.html; httpd -h /www"
 )
+PUBLIC = "11.0.0.1"  #: tenants fetch from no private address. Only the namespaces of the lab have a route to this one
 SLOW_S = 3.0  #: a member that stands still for so long loses its instances (docs/ha.md)
 
 
@@ -85,6 +86,14 @@ def admit(lab: LabCluster, operator: Callable[[str], str], home: Path) -> None:
         proof = f"--token {token}" if member is lab.members[0] else ""
         tenant(f"remote add {member.name} {member.https_address} --accept-certificate --project tenant {proof}")
     tenant("remote switch m1")
+
+
+def lend_server(lab: LabCluster, home: Path) -> None:
+    """Give the tenant `at-PUBLIC COMMAND`, which runs a server of his where members fetch images and copies from."""
+    assert lab.network is not None
+    script = home / f"at-{PUBLIC}"
+    script.write_text(f'#!/bin/sh\nexec {shlex.join(lab.network.enter(lab.network.add_outsider(PUBLIC)))} "$@"\n')
+    script.chmod(0o755)
 
 
 class Witness:
@@ -144,6 +153,7 @@ def main(directory: Path) -> None:
         operator = partial(incus, client_environment(lab.members[0]))
         furnish(lab, operator, TinyImage().write_unified(home / "tiny.tar.gz"))
         admit(lab, operator, home)
+        lend_server(lab, home)
         secret = f"secret-{secrets.token_hex(8)}"
         witnesses = {member.name: Witness(member, secret) for member in lab.members}
         print(f"ready: INCUS_CONF={home}/conf incus list; the members are in {lab.directory}", flush=True)

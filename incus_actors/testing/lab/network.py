@@ -78,6 +78,15 @@ class NetworkLab:
         _ip("-n", namespace, "link", "set", "lo", "up")
         self.members = max(self.members, member)
 
+    def add_outsider(self, address: str) -> int:
+        """Make a namespace that all members reach at this address, be it one of the internet; return its number."""
+        outsider = self.members + 1
+        self.add(outsider)
+        _ip("-n", self.namespace(outsider), "addr", "add", f"{address}/32", "dev", "eth0")
+        for member in range(1, outsider):
+            _ip("-n", self.namespace(member), "route", "add", address, "via", self.address(outsider))
+        return outsider
+
     def cut(self, member: int) -> None:
         """Take a member's link down: silence, no resets, as if the cable was pulled."""
         _ip("link", "set", self._outside(member), "down")

@@ -234,8 +234,8 @@ class LxcHost:
         )
 
     def _delegating(self, group: str) -> tuple[Path, ...]:
-        """Groups without controllers stay its own: systemd needs those."""
-        v1 = {root / group for name, root in self.layout.v1.items() if name != "systemd"}
+        """One hierarchy without controllers stays its own, for systemd: that of version 2 if there is one, where `cgroups.bound` holds."""
+        v1 = {root / group for name, root in self.layout.v1.items() if name != "systemd" or self.layout.v2}
         v2 = () if self.layout.v2 is None else (self.layout.v2 / group / "cgroup.subtree_control",)
         return (*sorted(v1), *v2)
 

@@ -294,7 +294,7 @@ async def test_a_project_has_the_memory_of_its_running_containers(
 
 @pytest.mark.parametrize("nesting", ["false", "true"])
 async def test_a_tenant_makes_no_limits_of_its_own(lxc_machine: Machine, nesting: str) -> None:
-    """A write that he slows down holds up every sync of the pool, and so everybody's copies."""
+    """A write that he slows down holds up every sync of the pool, and so everybody's copies. And nothing bounds the number of groups of version 1."""
     spec = replace(await lxc_machine.create("g1-close", security_nesting=nesting), restricted=True)
     await lxc_machine.driver.start(spec)
     tries = """cd /sys/fs/cgroup
@@ -302,7 +302,7 @@ async def test_a_tenant_makes_no_limits_of_its_own(lxc_machine: Machine, nesting
         for one in . unified; do [ -f $one/cgroup.procs ] && (: >>$one/cgroup.subtree_control) && echo v2; done"""
     made = set((await lxc_machine.run(spec, "sh", "-c", tries))[1].decode().split())
     layout = cgroups.detect()
-    wanted = {"systemd", "blkio", "memory", "freezer"} if nesting == "true" else {"systemd"}
+    wanted = {"systemd", "blkio", "memory", "freezer"} if nesting == "true" else set() if layout.v2 else {"systemd"}
     assert made == wanted & set(layout.v1) | ({"v2"} if layout.v2 and nesting == "true" else set())
 
 

@@ -7,7 +7,6 @@ Executed by drivers/qemu/hypervisor.py; must never change what others see, nor h
 # ruff: noqa: PTH103, PTH118, PTH120, PTH123
 # plain os calls: no pathlib, helpers must start fast
 
-import _ctypes
 import ctypes
 import os
 import sys
@@ -75,7 +74,7 @@ def with_user(table: str, entry: str, home: str) -> None:
 
 def main() -> None:
     """Run `<directory for sockets> <directory for files>`."""
-    lxc_helper.leave_keys(_ctypes)  # what machines run in has libvirtd's
+    lxc_helper.leave_keys()  # what machines run in has libvirtd's
     run, files = sys.argv[1:3]
     places = {
         "/run/libvirt": run,

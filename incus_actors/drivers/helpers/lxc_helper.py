@@ -93,15 +93,19 @@ def start(control: int, module: object, fields: Fields) -> None:
     send(control, pid=str(container.init_pid))
 
 
+def libc(function: str, *arguments: "int | bytes") -> int:
+    """Return what a function of the C library returns."""
+    import _ctypes  # a tenth of what ctypes takes
+
+    return _ctypes.call_function(_ctypes.dlsym(_ctypes.dlopen(None, 0), function), arguments)  # type: ignore[arg-type,no-any-return]
+
+
 def hide() -> None:
     """Let no instance trace us, nor our children before they exec. One of those enters it with the host's root as its user, and takes that of
     the instance's root then: whoever traced it meanwhile had it open what is the host's. Raises OSError."""
-    import _ctypes  # a tenth of what ctypes takes
-
-    prctl = _ctypes.dlsym(_ctypes.dlopen(None, 0), "prctl")  # type: ignore[arg-type]
-    if _ctypes.call_function(prctl, (PR_SET_DUMPABLE, 0, 0, 0, 0)) != 0:
+    if libc("prctl", PR_SET_DUMPABLE, 0, 0, 0, 0) != 0:
         raise OSError(errno.EPERM, "Failed to keep others from tracing a command")
-    leave_keys(_ctypes)
+    leave_keys()
 
 
 def load_filter(program: bytes) -> None:
@@ -109,21 +113,18 @@ def load_filter(program: bytes) -> None:
     import _ctypes
     import _struct
 
-    prctl = _ctypes.dlsym(_ctypes.dlopen(None, 0), "prctl")  # type: ignore[arg-type]
     pointer = type("c_char_p", (_ctypes._SimpleCData,), {"_type_": "z"})(program)  # noqa: SLF001
     described = _struct.pack("H0P", len(program) // 8) + bytes(pointer)  # struct sock_fprog
-    if _ctypes.call_function(prctl, (PR_SET_SECCOMP, _MODE_FILTER, described, 0, 0)) != 0:
+    if libc("prctl", PR_SET_SECCOMP, _MODE_FILTER, described, 0, 0) != 0:
         raise OSError(errno.EPERM, "Failed to load a filter of system calls")
 
 
-def leave_keys(_ctypes: object) -> None:
+def leave_keys() -> None:
     """Have an empty keyring for this session. Commands would have the daemon's: the keys of who started it, and those that commands in other
     instances keep there. Raises OSError."""
-    syscall = _ctypes.dlsym(_ctypes.dlopen(None, 0), "syscall")  # type: ignore[attr-defined]
 
     def keyctl(*arguments: int) -> int:
-        number = _KEYCTL.get(os.uname().machine, 219)
-        return _ctypes.call_function(syscall, (number, *arguments))  # type: ignore[attr-defined,no-any-return]
+        return libc("syscall", _KEYCTL.get(os.uname().machine, 219), *arguments)
 
     if keyctl(_JOIN_SESSION, 0) < 0 and keyctl(_KEYRING_ID, _SESSION, 0) >= 0:  # else this kernel has no keys
         raise OSError(errno.EPERM, "Failed to keep the host's keys from a command")
@@ -301,7 +302,7 @@ def supervise(control: int, pid: int, failed: int, streams: Streams) -> None:
 
 def forked(orders: int) -> int:
     """Fork whenever this socket brings descriptors: a control socket, and stdio. Return the former in each new process, and never here."""
-    import _ctypes  # noqa: F401  # each needs it: see hide
+    import _ctypes  # noqa: F401  # each needs it: see libc
     import _socket
 
     with open("/proc/self/comm", "wb", 0) as name:  # noqa: PTH123

@@ -7,7 +7,6 @@ outlives the daemon. Executed by drivers/process/driver.py as any user; must nev
 # ruff: noqa: PTH102, PTH103, PTH120, PTH123, PTH211, S606
 # plain os calls: between unshare and exec nothing may be imported
 
-import _ctypes
 import contextlib
 import ctypes
 import errno
@@ -79,7 +78,7 @@ def probe(control: int, _: Fields) -> None:
 
 def start(control: int, fields: Fields) -> None:
     """Start an instance and stay as its monitor until it ends."""
-    lxc_helper.leave_keys(_ctypes)
+    lxc_helper.leave_keys()
     one = dict(fields)
     environment = dict(ENVIRONMENT)
     environment.update(item.partition("=")[::2] for item in lxc_helper.all_of(fields, "env"))

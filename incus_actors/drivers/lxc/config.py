@@ -89,6 +89,11 @@ class LxcMachine(Struct, frozen=True):
     delegating: tuple[Path, ...] = ()  #: what it must write to make control groups with limits of its own
 
 
+def seccomp_file(spec: InstanceSpec) -> Path:
+    """Return where the policy of its last start is."""
+    return spec.instance_dir / "seccomp"
+
+
 def container_group(parent: str, spec: InstanceSpec) -> str:
     """Return the control group of the instance's processes."""
     return f"{parent}/c-{spec.disk_name}"

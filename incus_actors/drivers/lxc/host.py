@@ -39,6 +39,7 @@ with lazy.imports():
         lease_group,
         monitor_group,
         nic_parent,
+        seccomp_file,
         usual_rules,
     )
     from incus_actors.drivers.lxc.running import RunningContainer
@@ -227,7 +228,7 @@ class LxcHost:
             idmapped_mounts=idmapped_mounts,
             cgroup_parent=self.parent,
             group=group,
-            seccomp_file=spec.instance_dir / "seccomp",
+            seccomp_file=seccomp_file(spec),
             post_stop_hook=spec.instance_dir / "post-stop",
             delegating=self._delegating(group),
             device_rules=tuple(lxc_nodes.rules(spec)),

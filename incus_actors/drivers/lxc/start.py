@@ -19,7 +19,14 @@ from incus_actors.drivers.lxc import disks as lxc_disks
 from incus_actors.drivers.lxc import liblxc, notify, seccomp
 from incus_actors.drivers.lxc import nics as lxc_nics
 from incus_actors.drivers.lxc import nodes as lxc_nodes
-from incus_actors.drivers.lxc.config import comes_by_hook, host_interface, inside_name, lxc_config, peer_interface
+from incus_actors.drivers.lxc.config import (
+    comes_by_hook,
+    host_interface,
+    inside_name,
+    lxc_config,
+    peer_interface,
+    seccomp_file,
+)
 from incus_actors.drivers.lxc.host import LxcHost, load_modules, require_parents
 from incus_actors.drivers.networks.network_helper import NetworkHelper
 from incus_actors.drivers.storage.pool_threads import on_pool
@@ -113,7 +120,7 @@ class Starter:
 
 def filter_field(spec: InstanceSpec) -> tuple[str, str]:
     """Return what the helper is to load beside the policy of the last start, for init and for each command. Raises OSError."""
-    return "filter", seccomp.own_filter((spec.instance_dir / "seccomp").read_text())
+    return "filter", seccomp.own_filter(seccomp_file(spec).read_text())
 
 
 def _remedy(spec: InstanceSpec) -> str:

@@ -9,7 +9,6 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import json
-import logging
 import os
 import signal
 from collections.abc import Sequence
@@ -40,10 +39,8 @@ from incus_actors.drivers.measured import Measured, file_system, of_state
 from incus_actors.drivers.process.running import RunningProcess, interfaces_of, signal_process
 from incus_actors.drivers.processes import ProcessIdentity
 from incus_actors.drivers.storage.pool_threads import on_pool
-from incus_actors.drivers.templates import apply_pending
+from incus_actors.drivers.templates import apply_pending, report_left_out
 from incus_actors.errors import BadRequestError
-
-log = logging.getLogger(__name__)
 
 _RECORD = "process.json"
 _START_TIMEOUT_S = 15.0
@@ -106,8 +103,7 @@ class ProcessDriver(ExitWatches[RunningProcess]):
         self.validate(spec)
         await self.prepare(spec)
         owner = (os.geteuid(), os.getegid())
-        for line in await apply_pending(spec, owner):
-            log.warning("%s: %s", spec.name, line)
+        await on_pool(report_left_out, spec, await apply_pending(spec, owner), spec.log_file)
         fields = [
             ("name", spec.name),
             ("rootfs", str(spec.rootfs)),

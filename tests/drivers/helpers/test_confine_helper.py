@@ -92,3 +92,10 @@ def test_no_link_in_a_live_tree_leads_to_the_programs_of_the_host(tmp_path: Path
         for within in (Within(reads=(tmp_path,)), Within(live=(tmp_path,)))
     ]
     assert ends == [0, 1]
+
+
+@needs_root
+def test_tar_has_a_bound_on_its_memory() -> None:
+    asking = ["--checkpoint=1", "--checkpoint-action=exec=ulimit -d"]
+    command = program(["tar", "--create", "--file=/dev/null", *asking, "--directory=/dev", "null"], Within())
+    assert subprocess.check_output(command).split()[0] == b"%d" % (768 << 10)

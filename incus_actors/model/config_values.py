@@ -164,7 +164,7 @@ def _asn(value: str, _: str) -> None:
 def _uint32(value: str, _: str) -> None:
     if not re.match(r"[0-9]+\Z", value):
         reason = "invalid syntax"
-    elif int(value) >= 1 << 32:
+    elif not _INTEGER.match(value) or int(value) >= 1 << 32:
         reason = "value out of range"
     else:
         return

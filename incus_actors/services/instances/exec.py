@@ -78,7 +78,7 @@ class ExecService:
             if post.interactive:
                 raise BadRequestError('Cannot use "interactive" in combination with "record-output"')
             raise BadRequestError('Cannot use "record-output" in combination with "wait-for-websocket"')
-        if not post.command:
+        if not post.command or not post.command[0]:
             raise BadRequestError("No command specified")
         self._helpers.check(project, name)
         if any("\0" in text for text in (*post.command, *post.environment, *post.environment.values(), post.cwd)):

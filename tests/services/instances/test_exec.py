@@ -68,8 +68,9 @@ async def test_only_running_instances_run_commands(tmp_path):
             "/../../../../../.."
         ] * 2  # nobody looked what the host has
         assert commands.prepare("default", "c1", InstanceExecPost(command=["ls"], cwd="/tmp"))[1].cwd == "/tmp"
-        with pytest.raises(BadRequestError):
-            commands.prepare("default", "c1", InstanceExecPost(command=[]))
+        for nothing in ([], [""]):
+            with pytest.raises(BadRequestError, match="No command specified"):
+                commands.prepare("default", "c1", InstanceExecPost(command=nothing))
         with pytest.raises(BadRequestError):
             commands.prepare("default", "c1", InstanceExecPost(command=["a\0b"]))
         with pytest.raises(NotFoundError, match=r"^Failed to fetch instance \"nope\" .*: Instance not found$"):

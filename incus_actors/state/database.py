@@ -77,6 +77,7 @@ class Database:
         self._path = path
         self._reader: Snapshot | None = None
         self._idle: list[Snapshot] = []
+        self._held: Snapshot | None = None
         self._has_lent = False  #: whether a snapshot has ever had the connection of the plain reads
         self.switches = 0  #: how often another file was given, or another connection took over the plain reads
 
@@ -88,6 +89,8 @@ class Database:
         return self._path
 
     def _open(self) -> Snapshot:
+        if self._held is not None:
+            return self._held
         if self._reader is None:
             self._reader = Snapshot(self.path)
             self.switches += self._has_lent
@@ -109,6 +112,9 @@ class Database:
     def snapshot(self) -> Iterator[Snapshot]:
         """Give one consistent moment on a connection of its own, so that others' reads stay up to date even
         when the block awaits something."""
+        if self._held is not None:
+            yield self._held
+            return
         path = self.path
         # Each connection reads the whole schema first, 5 ms and half a MB: there is a second one only once two are needed at a time
         lent = None if self._idle else self._reader
@@ -130,6 +136,16 @@ class Database:
                 self._reader = lent
             else:
                 self._idle.append(connection)
+
+    @contextmanager
+    def held(self) -> Iterator[None]:
+        """Have all reads see one moment, whoever makes them. The block must await nothing."""
+        with self.snapshot() as moment:
+            before, self._held = self._held, moment
+            try:
+                yield
+            finally:
+                self._held = before
 
     def switch(self, path: Path | None) -> None:
         """Read another generation from now on; snapshots that are open keep the old one. None: nothing yet."""

@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import sqlite3
 from collections.abc import Sequence
+from contextlib import AbstractContextManager
 from typing import Any
 
 from incus_actors.model.transaction import Value
@@ -27,6 +28,11 @@ class KeptReader:
     def forget(self) -> None:
         """Ask anew from now on."""
         self._answers.clear()
+
+    def held(self) -> AbstractContextManager[None]:
+        """Have all reads see one moment, as `Database.held` does."""
+        self.forget()
+        return self._database.held()
 
     def query(self, sql: str, params: Sequence[Value] = ()) -> list[sqlite3.Row]:
         """Return all rows."""

@@ -10,6 +10,7 @@ import json
 import re
 import sqlite3
 from collections.abc import Sequence
+from contextlib import AbstractContextManager
 from typing import Any, Protocol
 
 from incus_actors.model.transaction import Value
@@ -26,6 +27,13 @@ class Reader(Protocol):
 
     def scalar(self, sql: str, params: Sequence[Value] = ()) -> Any:
         """Return the first column of the first row, or None."""
+
+
+class LiveReader(Reader, Protocol):
+    """One that follows the log."""
+
+    def held(self) -> AbstractContextManager[None]:
+        """Have all reads see one moment, whoever makes them. The block must await nothing."""
 
 
 def has_table(db: Reader, name: str) -> bool:

@@ -11,6 +11,7 @@ from incus_actors.errors import UnavailableError
 from incus_actors.state.apply import Applier
 from incus_actors.state.database import Database, Snapshot
 from incus_actors.state.reader import has_table
+from incus_actors.state.transactions import unchanged
 
 
 def write(path: Path, sql: str) -> None:
@@ -131,4 +132,17 @@ def test_tables_that_come_between_two_looks_are_found(path: Path, monkeypatch: p
     assert database.query("SELECT name FROM nodes") == []
     with pytest.raises(sqlite3.OperationalError):
         database.query("SELECT name FROM nothing")
+    database.close()
+
+
+def test_a_guard_and_all_that_is_read_with_it_are_of_one_moment(path: Path) -> None:
+    database = Database(path)
+    with unchanged.reading(database, "SELECT a FROM t WHERE id = ?", 1) as guard:
+        write(path, "UPDATE t SET a = 2")
+        with database.snapshot() as inner:
+            assert inner.scalar("SELECT a FROM t") == 1
+        assert guard.expected == ((database.scalar("SELECT a FROM t"),),) == ((1,),)
+    with pytest.raises(sqlite3.OperationalError), database.held():
+        database.query("nonsense")
+    assert database.scalar("SELECT a FROM t") == 2
     database.close()

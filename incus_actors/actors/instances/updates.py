@@ -35,7 +35,7 @@ from incus_actors.state.queries import instances as queries
 from incus_actors.state.queries import plans, projects
 from incus_actors.state.queries.instances import InstanceRecord
 from incus_actors.state.transactions import instances as transactions
-from incus_actors.state.transactions.unchanged import CHANGED, ROOT_SIZE, since_now
+from incus_actors.state.transactions.unchanged import CHANGED, ROOT_SIZE, reading
 
 _log = logging.getLogger(__name__)
 
@@ -242,8 +242,9 @@ class Updates:
 
     async def _note_settled(self, record: InstanceRecord) -> None:
         """The root disk has the size of `record`. Conflict CHANGED if a profile says another one by now: the note is about that change, too."""
-        same = since_now(self._host.database(), ROOT_SIZE, record.id)
-        if _root_size(self._host.record(record.id)) != _root_size(record):
+        with reading(self._host.database(), ROOT_SIZE, record.id) as same:
+            now = self._host.record(record.id)
+        if _root_size(now) != _root_size(record):
             raise conflict(CHANGED)
         settled = transactions.set_keys(record.id, record.node_id, {DISK_SIZE: None})
         await self._host.commit(joined(settled, Transaction((), (same,))))

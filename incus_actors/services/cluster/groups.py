@@ -16,7 +16,7 @@ from incus_actors.model.lifecycle import Lifecycle
 from incus_actors.services.cluster.members import require_cluster
 from incus_actors.services.urls import url_of
 from incus_actors.state.queries import cluster as queries
-from incus_actors.state.reader import Reader
+from incus_actors.state.reader import LiveReader
 from incus_actors.state.transactions import members as member_transactions
 from incus_actors.state.transactions import unchanged
 
@@ -24,7 +24,7 @@ from incus_actors.state.transactions import unchanged
 class GroupsService:
     """Reads are synchronous; writes propose and raise ApiError."""
 
-    def __init__(self, *, identity: Identity, consensus: Consensus, database: Reader, lifecycle: Lifecycle) -> None:
+    def __init__(self, *, identity: Identity, consensus: Consensus, database: LiveReader, lifecycle: Lifecycle) -> None:
         self._lifecycle = lifecycle
         self._identity = identity
         self._consensus = consensus
@@ -71,8 +71,8 @@ class GroupsService:
         """Change what is given. Raises as `put`."""
 
         async def attempt() -> None:
-            guard = unchanged.since_now(self._database, unchanged.GROUP, name)
-            present = self.get(name)
+            with unchanged.reading(self._database, unchanged.GROUP, name) as guard:
+                present = self.get(name)
             if expect is not None:
                 expect(present)
             members = self._known_members(present.members if put.members is None else put.members)

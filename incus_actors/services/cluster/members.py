@@ -55,7 +55,7 @@ from incus_actors.services.urls import url_of
 from incus_actors.state.queries import cluster as queries
 from incus_actors.state.queries import instances as instance_queries
 from incus_actors.state.queries import leases, plans
-from incus_actors.state.reader import Reader
+from incus_actors.state.reader import LiveReader, Reader
 from incus_actors.state.transactions import members as member_transactions
 from incus_actors.state.transactions import unchanged
 
@@ -77,7 +77,7 @@ class MembersService:
         *,
         identity: Identity,
         consensus: Consensus,
-        database: Reader,
+        database: LiveReader,
         heartbeats: HeartbeatTable,
         actors: ActorSystem,
         version: tuple[int, int],
@@ -213,8 +213,8 @@ class MembersService:
 
         async def attempt() -> None:
             facts = find_member(queries.members(self._database), name)
-            guard = unchanged.since_now(self._database, unchanged.MEMBER, facts.id)
-            present = self.get(name)
+            with unchanged.reading(self._database, unchanged.MEMBER, facts.id) as guard:
+                present = self.get(name)
             if expect is not None:
                 expect(editable(present))
             await self._replace(facts, present, wanted(present), guard)

@@ -37,7 +37,7 @@ from incus_actors.services.cluster.members import MembersService
 from incus_actors.services.cluster.peer_client import PeerClient
 from incus_actors.services.cluster.replacement import ReplaceService
 from incus_actors.services.jobs import Job, silent
-from incus_actors.state.reader import Reader
+from incus_actors.state.reader import LiveReader
 
 with lazy.imports():
     from incus_actors.services.cluster.groups import GroupsService
@@ -88,8 +88,8 @@ class Dependencies(Struct, frozen=True, kw_only=True):
     hostname: str
     identity: Identity
     consensus: Consensus
-    database: Reader
-    kept: Reader  #: the same, but it asks only once between two changes
+    database: LiveReader
+    kept: LiveReader  #: the same, but it asks only once between two changes
     hooks: Hooks
     heartbeats: HeartbeatTable
     actors: ActorSystem

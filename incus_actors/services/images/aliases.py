@@ -108,8 +108,8 @@ class ImageAliasService:
 
         async def attempt() -> str:
             found = self._record(project, name)
-            guard = unchanged.since_now(self._host.database(), unchanged.IMAGE_ALIAS, found.id)
-            alias = self.get(project, name)
+            with unchanged.reading(self._host.database(), unchanged.IMAGE_ALIAS, found.id) as guard:
+                alias = self.get(project, name)
             if expect is not None:
                 expect(editable(alias))
             record = find_record(self._host.database(), project, alias.target if patch.target is None else patch.target)

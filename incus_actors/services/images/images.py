@@ -346,8 +346,8 @@ class ImageService:
     ) -> None:
         async def attempt() -> str:
             image_id = find_record(self._host.database(), project, fingerprint).id
-            guard = unchanged.since_now(self._host.database(), unchanged.IMAGE, image_id)
-            image = find_record(self._host.database(), project, fingerprint).image
+            with unchanged.reading(self._host.database(), unchanged.IMAGE, image_id) as guard:
+                image = find_record(self._host.database(), project, fingerprint).image
             if expect is not None:
                 expect(editable(image))
             change = self._change(project, wanted(image))

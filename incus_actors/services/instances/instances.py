@@ -348,8 +348,8 @@ class InstanceService:
 
         async def attempt() -> None:
             instance_id = self.record(project, name).id
-            guard = unchanged.since_now(self._host.database(), unchanged.INSTANCE, instance_id)
-            record = self._host.record(instance_id)
+            with unchanged.reading(self._host.database(), unchanged.INSTANCE, instance_id) as guard:
+                record = self._host.record(instance_id)
             if expect is not None:
                 expect(editable(record))
             message = self._change_of(record, wanted(record), guard, caller)

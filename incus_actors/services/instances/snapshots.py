@@ -17,6 +17,7 @@ from msgspec.structs import replace
 from incus_actors import lazy
 from incus_actors.actors.host import Host, check_usable, source_of
 from incus_actors.actors.instances import disks
+from incus_actors.actors.instances.updates import check_honoured
 from incus_actors.actors.plans.plans import Plans, busy
 from incus_actors.actors.runtime.ref import AskError
 from incus_actors.actors.runtime.system import ActorSystem
@@ -201,8 +202,8 @@ class InstanceSnapshotService:
         async def attempt() -> InstanceRecord:
             record = self._life.record(project, name)
             found = self._row(record, snapshot)
-            guard = unchanged.since_now(self._host.database(), unchanged.INSTANCE_SNAPSHOT, found.id)
-            found = self._row(record, snapshot)
+            with unchanged.reading(self._host.database(), unchanged.INSTANCE_SNAPSHOT, found.id) as guard:
+                found = self._row(record, snapshot)
             if expect is not None:
                 expect(editable(found))
             expires_at = normal_time(put.expires_at or "")
@@ -350,6 +351,8 @@ class InstanceSnapshotService:
                 devices = await snapshot_plans.restored_devices(self._host, now, found)
                 room = self._check_allowed(record.id, found, devices)
                 after = replace(now, expanded_devices=expand_devices(now.layers, devices))
+                config = expand_config(now.layers, snapshot_plans.restored_config(now, found))
+                await check_honoured(self._host, now, replace(now, expanded_config=config))
                 await disks.look(self._host, project, now.expanded_devices, after.expanded_devices)
                 free = Transaction((), await nics.check_change(self._host, now, after))
                 here = joined(instance_transactions.still_here(record.id, record.node_id), room, free)

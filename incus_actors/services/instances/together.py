@@ -106,8 +106,8 @@ class TogetherService:
             place = queries.location_of(database, project, name)
             if place is None:
                 raise queries.missing(database, project, name)
-            guard = unchanged.since_now(database, unchanged.INSTANCE, place.instance_id)
-            record = queries.by_id(database, place.instance_id)
+            with unchanged.reading(database, unchanged.INSTANCE, place.instance_id) as guard:
+                record = queries.by_id(database, place.instance_id)
             if record is None:
                 raise NotFoundError("Instance not found")
             keys = {one.key.removeprefix("config."): one.value for one in wanted if one.key != "description"}

@@ -27,7 +27,7 @@ from incus_actors.model.resources import Warning as ShownWarning
 from incus_actors.model.transaction import Transaction
 from incus_actors.services.urls import url_of
 from incus_actors.state.queries import warnings as queries
-from incus_actors.state.reader import Reader
+from incus_actors.state.reader import LiveReader
 from incus_actors.state.transactions import unchanged
 from incus_actors.state.transactions import warnings as transactions
 from incus_actors.state.transactions.warnings import Occurrence
@@ -70,7 +70,7 @@ class WarningService:
         self,
         *,
         consensus: Consensus,
-        database: Reader,
+        database: LiveReader,
         lifecycle: Lifecycle,
         clock_ns: Callable[[], int] = time.time_ns,
     ) -> None:
@@ -103,8 +103,8 @@ class WarningService:
             raise ForbiddenError('Status may only be set to "acknowledge" or "new"')
 
         async def attempt() -> None:
-            guard = unchanged.since_now(self._database, unchanged.WARNING, uuid_)
-            shown = self.get(uuid_)
+            with unchanged.reading(self._database, unchanged.WARNING, uuid_) as guard:
+                shown = self.get(uuid_)
             if expect is not None:
                 expect(shown)
             await self._change(transactions.set_status(uuid_, number, self._now(), guard))

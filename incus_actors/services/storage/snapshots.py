@@ -145,8 +145,8 @@ class VolumeSnapshotService:
         async def attempt() -> VolumeRow:
             row = self._tools.find_here(address)
             snapshot_id = self._tools.snapshot(row, name).id
-            guard = unchanged.since_now(self._tools.host.database(), unchanged.VOLUME_SNAPSHOT, snapshot_id)
-            found = self._tools.snapshot(row, name)
+            with unchanged.reading(self._tools.host.database(), unchanged.VOLUME_SNAPSHOT, snapshot_id) as guard:
+                found = self._tools.snapshot(row, name)
             if expect is not None:
                 expect(editable(found))
             description = found.description if patch and put.description is None else put.description or ""

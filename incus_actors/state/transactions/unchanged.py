@@ -1,16 +1,18 @@
 """Guards that nobody has changed a thing since it was read: what was accepted from others is never written over.
 
-Owns which rows make up what users edit of a thing. Services take the guard first, then read what they base the change
-on, so that a change in between is noticed as well. Must name every row that a PUT of the thing replaces.
+Owns which rows make up what users edit of a thing. Services read the guard and what they base the change
+on at one moment (`reading`). Must name every row that a PUT of the thing replaces.
 """
 
 from __future__ import annotations
 
+from collections.abc import Iterator
+from contextlib import contextmanager
 from typing import Final
 
 from incus_actors.domain.instance_config import HIDDEN_PREFIX
 from incus_actors.model.transaction import Guard, Value
-from incus_actors.state.reader import Reader
+from incus_actors.state.reader import LiveReader, Reader
 
 CHANGED: Final = "changed"  #: the label of these guards' conflicts: read again, decide again
 
@@ -64,3 +66,11 @@ def since_now(db: Reader, rows: str, key: Value) -> Guard:
     """Return the guard that `rows` (one of the queries above) of the thing `key` stay as they are now."""
     parameters = (key,) * rows.count("?")
     return Guard(rows, parameters, tuple(tuple(row) for row in db.query(rows, parameters)), CHANGED)
+
+
+@contextmanager
+def reading(db: LiveReader, rows: str, key: Value) -> Iterator[Guard]:
+    """Give the guard of `since_now`; the block, which must await nothing, reads the same moment. Else it might see a change that is undone
+    before its own write comes, which would pass the guard."""
+    with db.held():
+        yield since_now(db, rows, key)

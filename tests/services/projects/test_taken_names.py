@@ -11,6 +11,7 @@ from instance_kit import ignore
 from incus_actors.actors.instances import disks
 from incus_actors.actors.storage.attached_snapshots import KEY, AttachedSteps
 from incus_actors.drivers.base import DriverError
+from incus_actors.drivers.lxc import config as lxc_config
 from incus_actors.errors import ApiError
 from incus_actors.model.instances import InstanceBackupsPost, InstancePatch, InstancePost, InstanceSnapshotsPost
 from incus_actors.model.migration import Header
@@ -127,6 +128,17 @@ async def test_a_restore_goes_back_to_no_other_snapshot_of_the_name_than_the_one
     await snapshots.rename("default", "c1", "t", "s")
     with pytest.raises(ApiError, match="c1/s does not exist"):
         await end()
+
+
+async def test_a_restore_brings_back_nothing_that_the_driver_would_refuse(machine, monkeypatch):
+    """A forged backup had a forbidden rule for system calls in its snapshot: only the start refused it."""
+    instances, key = machine.instances, "security.syscalls.deny"
+    await instances.life.patch("default", "c1", InstancePatch(config={key: "close errno 1"}))
+    await instances.snapshots.create("default", "c1", InstanceSnapshotsPost(name="s"))
+    await instances.life.patch("default", "c1", InstancePatch(config={key: ""}))
+    monkeypatch.setattr(machine.host.driver, "validate", lxc_config.validate)
+    await refused(instances.snapshots.restore("default", "c1", "s"), "forbidden in restricted projects")
+    assert not instances.life.record("default", "c1").config.get(key)
 
 
 async def test_nothing_else_is_done_to_a_volume_that_goes_with_a_snapshot_of_its_instance(machine, monkeypatch):

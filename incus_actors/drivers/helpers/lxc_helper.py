@@ -163,7 +163,7 @@ def execute(control: int, module: object, fields: Fields) -> None:
         send(control, error="Failed to attach to the instance")
         return
     try:
-        limit(pid, limits)
+        limit(pid, limits, one.get("oom_score", ""))
         # The kernel charges a pipe's pages to who writes them, and the command can keep any number (splice)
         if "group" in one:
             with open(one["group"], "wb", 0) as group:  # noqa: PTH123
@@ -179,8 +179,11 @@ def execute(control: int, module: object, fields: Fields) -> None:
     supervise(control, pid, failed, streams)
 
 
-def limit(pid: int, limits: list[str]) -> None:
-    """Give a process the limits ("nofile=100:200") that all of its instance have. Raises OSError, ValueError."""
+def limit(pid: int, limits: list[str], oom_score: str) -> None:
+    """Give a process the limits ("nofile=100:200") and the oom_score_adj that all of its instance have. Raises OSError, ValueError."""
+    if oom_score:
+        with open(f"/proc/{pid}/oom_score_adj", "wb", 0) as file:  # noqa: PTH123
+            file.write(oom_score.encode())
     if not limits:
         return
     import resource  # on the host, and only for who has some

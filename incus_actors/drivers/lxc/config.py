@@ -39,6 +39,8 @@ _DEVICES_ALLOWED = (
 #: What containers have where the host has it, as in Incus: for file systems in user space and for VPNs
 _FUSE, _TUN = "/dev/fuse", "/dev/net/tun"
 _FUSE_ALLOWED = "c 10:229 rwm"
+#: As if each had a tenth of the host's memory. With much more they would go before files_helper.py when their own limit is reached.
+_TENANTS_OOM_SCORE = "100"
 _CALLS = "of the system calls, only mknod and setxattr are intercepted"
 #: Keys that would have to be ignored, with the reason that is told; booleans only where they are true.
 _UNSUPPORTED = {
@@ -257,6 +259,12 @@ def is_held_close(spec: InstanceSpec) -> bool:
     return spec.restricted and not is_true(spec.config.get("security.nesting"))
 
 
+def oom_score(spec: InstanceSpec) -> str:
+    """Return the oom_score_adj of its processes, "" for the daemon's. A small container can pin memory that is charged to nobody: without this the kernel
+    would end the daemon first, which frees none of it. Runtimes of nested containers fail where they can't go back to 0."""
+    return _TENANTS_OOM_SCORE if is_held_close(spec) else ""
+
+
 def has_fuse(spec: InstanceSpec) -> bool:
     """Return whether an instance may have file systems of its own making. Who answers for one decides how long the kernel waits for memory or
     a file, and with which of its locks: those are everybody's (docs/security.md)."""
@@ -319,6 +327,8 @@ def _limits(spec: InstanceSpec, facts: LxcMachine) -> list[tuple[str, str]]:
     for name, value in limit_files(spec.config, facts.machine, spec.disk_name).items():
         prefix = "lxc.cgroup" if versions[name.partition(".")[0]] == 1 else "lxc.cgroup2"
         items.append((f"{prefix}.{name}", value))
+    if score := oom_score(spec):
+        items.append(("lxc.proc.oom_score_adj", score))
     return items
 
 

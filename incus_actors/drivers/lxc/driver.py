@@ -55,7 +55,7 @@ with lazy.imports():
     from incus_actors.drivers.lxc import disks as lxc_disks
     from incus_actors.drivers.lxc import nics as lxc_nics
     from incus_actors.drivers.lxc import throttles
-    from incus_actors.drivers.lxc.config import process_limits, validate
+    from incus_actors.drivers.lxc.config import oom_score, process_limits, validate
     from incus_actors.drivers.lxc.running import RunningContainer, change_running
     from incus_actors.drivers.lxc.start import Starter, filter_field
     from incus_actors.drivers.measured import Measured, file_system
@@ -272,6 +272,7 @@ class LxcDriver:
         lxc_access.check_ids(running, request)
         fields = [("name", spec.disk_name), ("path", str(self._host.lxc_path)), filter_field(spec)]
         fields += [("limit", f"{name}={value}") for name, value in process_limits(running.spec.config)]
+        fields += [("oom_score", oom_score(running.spec))]
         fields += [("group", str(group))] if (group := self._host.files_memory(spec)) else []
         return await HelperExecSession.begin(self._forks, fields, request)
 

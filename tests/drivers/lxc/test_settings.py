@@ -306,6 +306,12 @@ async def test_a_tenant_makes_no_limits_of_its_own(lxc_machine: Machine, nesting
     assert made == wanted & set(layout.v1) | ({"v2"} if layout.v2 and nesting == "true" else set())
 
 
+async def test_a_tenant_goes_before_the_daemon_when_the_host_has_no_memory(lxc_machine: Machine) -> None:
+    spec = replace(await lxc_machine.create("g1-oom"), restricted=True)
+    await lxc_machine.driver.start(spec)
+    assert (await lxc_machine.run(spec, "cat", "/proc/1/oom_score_adj", "/proc/self/oom_score_adj"))[1] == b"100\n100\n"
+
+
 async def test_a_tenant_pays_for_the_input_that_a_command_keeps(lxc_machine: Machine) -> None:
     spec = replace(await lxc_machine.create("g1-input", limits_memory="64MiB"), restricted=True)
     await lxc_machine.driver.start(spec)

@@ -128,13 +128,13 @@ def boot_time_s() -> int:
     return 0
 
 
-@functools.cache
 def own_age_s() -> float:
     """Return how long this process has been running (resolution 10 ms)."""
     found = stat_of(os.getpid())
     return 0.0 if found is None else time.clock_gettime(time.CLOCK_BOOTTIME) - found.start_ticks / _TICKS_PER_S
 
 
+@functools.cache
 def boot_id() -> str:
     """Return what tells this boot of the kernel from all others."""
     return (_PROC / "sys/kernel/random/boot_id").read_text().strip()

@@ -7,6 +7,7 @@ import time
 
 from instance_kit import machines
 
+from incus_actors.drivers.processes import own_age_s
 from incus_actors.services.server.metrics import MetricsService
 from incus_actors.tasks import spawn
 
@@ -40,3 +41,7 @@ async def test_uptime_does_not_begin_with_the_first_question(tmp_path):
         passed = time.monotonic() - began
         text = await MetricsService(machine.host, operations=int, warnings=int, lanes=dict).text(None)
     assert float(text.partition(b"\nincus_uptime_seconds ")[2].split()[0]) > passed
+
+
+def test_uptime_goes_on():
+    assert own_age_s() < own_age_s()

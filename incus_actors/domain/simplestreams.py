@@ -16,12 +16,12 @@ import msgspec
 
 from incus_actors.errors import MemberError
 from incus_actors.model.architectures import name_of, number_of
+from incus_actors.model.images import FINGERPRINT
 
 INDEX_PATH: Final = "streams/v1/index.json"
 Kind = Literal["container", "virtual-machine"]
 T = TypeVar("T")
 
-_FINGERPRINT = re.compile(r"[0-9a-f]{64}")
 _VERSION = re.compile(r"\d{8}(_?\d\d:?\d\d)?.*")
 _METADATA: Final = ("incus.tar.xz", "lxd.tar.xz")  #: the first is preferred
 #: What a root file system's item is called, what it makes, and the metadata's field with the hash of both. Best first.
@@ -232,7 +232,7 @@ def _images_in(
     for ftype, kind, combined in _ROOTFS:
         rootfs = by_type.get(ftype)
         fingerprint = metadata.combined(combined)
-        if rootfs is None or not _sound(rootfs) or not _FINGERPRINT.fullmatch(fingerprint):
+        if rootfs is None or not _sound(rootfs) or not FINGERPRINT.fullmatch(fingerprint):
             continue
         named = newest and kind not in seen
         seen.add(kind)
@@ -253,7 +253,7 @@ def _images_in(
 
 
 def _sound(item: _Item) -> bool:
-    return bool(_inside(item.path) and _FINGERPRINT.fullmatch(item.sha256) and 0 < item.size < 1 << 42)
+    return bool(_inside(item.path) and FINGERPRINT.fullmatch(item.sha256) and 0 < item.size < 1 << 42)
 
 
 def _inside(path: str) -> bool:
@@ -304,7 +304,10 @@ class Catalogue(msgspec.Struct, frozen=True):
     def find(self, name: str, architectures: Iterable[str], kind: Kind = "container") -> StreamImage | None:
         """Return the image of an alias (the first of `architectures` that it has, else any), or of a fingerprint or its beginning; None
         if there is none. Raises StreamError if several begin so."""
-        named = [image for image in self._by_alias.get(name, ()) if image.kind == kind]
+        called = (
+            () if FINGERPRINT.fullmatch(name) else self._by_alias.get(name, ())
+        )  # who gives a whole one means those bytes
+        named = [image for image in called if image.kind == kind]
         for architecture in architectures:
             for image in named:
                 if image.architecture == architecture:

@@ -5,10 +5,14 @@ Owns the shapes, in Incus' order of fields; used by services and rest. Must hold
 
 from __future__ import annotations
 
+import re
+
 import msgspec
 from msgspec import field
 
 from incus_actors.model.instances import ZERO_TIME
+
+FINGERPRINT = re.compile(r"[0-9a-f]{64}")  #: a whole one
 
 
 class ImageAliasName(msgspec.Struct, kw_only=True):

@@ -104,6 +104,12 @@ def test_a_path_that_leaves_the_server_is_no_file(path: str) -> None:
     assert product_lists(json.dumps({"index": {"images": source}}).encode()) == []
 
 
+def test_no_alias_stands_for_a_fingerprint() -> None:
+    catalogue = Catalogue(images(listing(product(aliases=f"x,{'9' * 64}"))))
+    assert catalogue.find("x", ["x86_64"]) is not None
+    assert catalogue.find("9" * 64, ["x86_64"]) is None
+
+
 def test_a_bad_product_costs_itself() -> None:
     bad: list[Any] = [None, 7, [], product(arch="z80"), product(aliases=3), product(versions={"20260101": 1})]
     assert [image.fingerprint for image in images(listing(*bad, product()))] == [A, B, D]

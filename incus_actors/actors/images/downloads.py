@@ -260,9 +260,9 @@ class DownloadsActor(Actor):
             wanted, known, files = origin.fingerprint, None, None
             if wanted and (known := queries.find(self._host.database(), wish.project, wanted)) is not None:
                 files = self._host.images.get(wanted)
-            if known is not None and wish.cached:
+            if known is not None and wish.cached and not wish.replaces:
                 return wanted  # whoever asks has not heard yet that it is here
-            if known is not None and files is not None:  # as a cache, or under other names
+            if known is not None and files is not None and transfers.needs_no_proof(known.image, origin, wish):
                 await self._registered(origin, wish, here_already(known.image, files), stays)
                 return wanted
         transfer = self._transfers.get(key)
@@ -387,7 +387,7 @@ class DownloadsActor(Actor):
             if not project_id:
                 raise NotFoundError("Project not found")
             known = queries.find(database, wish.project, files.fingerprint)
-            wish, same = as_successor(database, wish, known)
+            wish, same = as_successor(database, origin, wish, known)
             profiles = instance_queries.profile_ids(database, wish.project, set(wish.profiles))
             room = NOTHING if known else self._room(database, wish.project, files.size_bytes, wish.replaces)
         offer = replace(offer, properties={}, architecture="", created_at=0, expires_at=0) if wish.plain else offer

@@ -9,7 +9,6 @@ from __future__ import annotations
 
 import asyncio
 import logging
-import re
 from collections.abc import Callable, Coroutine
 from contextlib import AbstractAsyncContextManager
 from typing import Any, Protocol
@@ -23,13 +22,13 @@ from incus_actors.consensus.commit import commit_if_current
 from incus_actors.drivers.base import DriverError, Progress, ProgressReport
 from incus_actors.drivers.images.base import ImageFiles, Source
 from incus_actors.errors import ApiError, BadRequestError, MemberError, NotFoundError, UnavailableError
+from incus_actors.model.images import FINGERPRINT
 from incus_actors.state.queries import images as queries
 from incus_actors.state.transactions import images as transactions
 from incus_actors.tasks import spawn
 
 _log = logging.getLogger(__name__)
 
-FINGERPRINT = re.compile(r"[0-9a-f]{64}")
 BARRIER_S = 5.0
 AGAIN_S = 1.0
 BUSY_AGAIN_S = 10.0

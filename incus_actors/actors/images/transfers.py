@@ -16,8 +16,8 @@ import msgspec
 from incus_actors.domain.image_times import time_of
 from incus_actors.drivers.images.base import ImageFiles, ImageMetadata
 from incus_actors.drivers.images.sources import Offer
-from incus_actors.errors import NotFoundError
-from incus_actors.model.images import Image, ImageOrigin
+from incus_actors.errors import ConflictError, NotFoundError
+from incus_actors.model.images import Image, ImageOrigin, ImageUpdateSource
 from incus_actors.model.transaction import NOTHING, Transaction, joined
 from incus_actors.state.queries import images as queries
 from incus_actors.state.reader import Reader, has_table
@@ -77,9 +77,32 @@ def source_of(origin: ImageOrigin, follow: str) -> NewSource | None:
     return NewSource(origin.server, number, origin.certificate, follow, confined=origin.confined)
 
 
-def as_successor(db: Reader, wish: Wish, known: queries.ImageRecord | None) -> tuple[Wish, Transaction]:
+def _name_at(origin: ImageOrigin, image: Image) -> str:
+    """Return the name under which an image came from that server, "" if it didn't."""
+    source = image.update_source
+    return source.alias if isinstance(source, ImageUpdateSource) and source.server == origin.server else ""
+
+
+def needs_no_proof(known: Image, origin: ImageOrigin, wish: Wish) -> bool:
+    """Return whether a server needn't show the bytes of an image that is here. With the fingerprint of a private one it could have that
+    published, or become its source."""
+    return wish.cached or bool(_name_at(origin, known)) or not (wish.public or wish.follow)
+
+
+def _is_in_line(known: Image, old: Image, origin: ImageOrigin, wish: Wish) -> bool:
+    """Return whether an image that is here can succeed `old`, and lose nothing that somebody has wanted of it."""
+    if wish.cached:  # it stays as it is
+        return True
+    name = _name_at(origin, known)
+    alike = (name, known.public, known.auto_update) == (wish.follow, old.public, old.auto_update)
+    return bool(name) and (known.cached or alike)
+
+
+def as_successor(
+    db: Reader, origin: ImageOrigin, wish: Wish, known: queries.ImageRecord | None
+) -> tuple[Wish, Transaction]:
     """Return a wish with what the image that it replaces is by now, and the guard of that: it may have been closed to strangers during
-    the download. `known`: the new one, if it is there. Raises NotFoundError if the old one was deleted."""
+    the download. `known`: the new one, if it is there. Raises NotFoundError if the old one was deleted, ConflictError if the new one is another's."""
     old = queries.by_id(db, wish.replaces) if wish.replaces else None
     if old is not None:
         image, same = old.image, Transaction((), (unchanged.since_now(db, unchanged.IMAGE, old.id),))
@@ -89,6 +112,11 @@ def as_successor(db: Reader, wish: Wish, known: queries.ImageRecord | None) -> t
         image, same = known.image, NOTHING
     else:
         raise NotFoundError("The image was deleted while it was refreshed")
+    if known is not None and not _is_in_line(known.image, image, origin, wish):
+        raise ConflictError(
+            f'Its source names the image "{known.image.fingerprint[:12]}", which the project has already as another one',
+            remedy="use that one, or delete it and refresh again",
+        )
     now = {"public": image.public, "auto_update": image.auto_update, "profiles": tuple(image.profiles)}
     return msgspec.structs.replace(wish, **now), same
 

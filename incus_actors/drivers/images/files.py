@@ -10,7 +10,6 @@ import asyncio
 import contextlib
 import hashlib
 import os
-import re
 import shutil
 import uuid
 from collections.abc import AsyncIterator, Awaitable, Callable
@@ -33,13 +32,13 @@ from incus_actors.drivers.images.base import (
 )
 from incus_actors.durable import sync_directory
 from incus_actors.errors import ApiError, BadRequestError
+from incus_actors.model.images import FINGERPRINT
 from incus_actors.tasks import spawn
 
 with lazy.imports():
     from incus_actors.drivers.images.receiving import Receiver
 
 INCOMING = "incoming-"
-_FINGERPRINT = re.compile(r"[0-9a-f]{64}")
 _BATCH_BYTES = 1 << 20
 _Marks = tuple[int, ...]
 
@@ -256,7 +255,7 @@ class ImageFileStore:
 
     def get(self, fingerprint: str) -> ImageFiles | None:
         """Return the files if this member has them, complete. Raises ValueError for no fingerprint."""
-        if not _FINGERPRINT.fullmatch(fingerprint):
+        if not FINGERPRINT.fullmatch(fingerprint):
             raise ValueError(f"{fingerprint!r} is no fingerprint")
         metadata = self._directory / fingerprint
         if not metadata.is_file():
@@ -279,7 +278,7 @@ class ImageFileStore:
 
     async def delete(self, fingerprint: str) -> None:
         """Remove them. Idempotent."""
-        if not _FINGERPRINT.fullmatch(fingerprint):
+        if not FINGERPRINT.fullmatch(fingerprint):
             raise ValueError(f"{fingerprint!r} is no fingerprint")
         for path in (self._directory / fingerprint, self._rootfs(fingerprint)):
             await asyncio.to_thread(path.unlink, missing_ok=True)
@@ -295,12 +294,12 @@ class ImageFileStore:
         names = {entry.name for entry in self._directory.iterdir()}
         for name in names:
             stem = name.removesuffix(".rootfs")
-            orphan = name.endswith(".rootfs") and stem not in names and _FINGERPRINT.fullmatch(stem)
+            orphan = name.endswith(".rootfs") and stem not in names and FINGERPRINT.fullmatch(stem)
             if name.startswith(INCOMING) and (self._directory / name).is_dir():  # what images are made of
                 shutil.rmtree(self._directory / name)
             elif name.startswith(INCOMING) or orphan:
                 (self._directory / name).unlink(missing_ok=True)
-        return sorted(name for name in names if _FINGERPRINT.fullmatch(name) and name not in known)
+        return sorted(name for name in names if FINGERPRINT.fullmatch(name) and name not in known)
 
     async def changed(self) -> FilesSeen | None:
         """See ImageStore.changed."""
@@ -317,7 +316,7 @@ class ImageFileStore:
         if not self._directory.is_dir():
             return {}
         with os.scandir(self._directory) as entries:
-            names = [entry.name for entry in entries if _FINGERPRINT.fullmatch(entry.name)]
+            names = [entry.name for entry in entries if FINGERPRINT.fullmatch(entry.name)]
         return {name: marks for name in names if (marks := self._marks_of(name))}
 
     def _marks_of(self, fingerprint: str) -> _Marks:

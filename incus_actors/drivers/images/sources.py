@@ -27,7 +27,7 @@ from incus_actors.drivers.storage.backup_files import plain_file
 from incus_actors.errors import BadRequestError, MemberError, NotFoundError
 from incus_actors.image_form import ImageForm
 from incus_actors.model import architectures
-from incus_actors.model.images import Image, ImageOrigin
+from incus_actors.model.images import FINGERPRINT, Image, ImageOrigin
 
 SIZE_BYTES_MAX: Final = 64 << 30
 _OBJECT_BYTES_MAX: Final = 1 << 20
@@ -158,18 +158,20 @@ class RemoteImages:
     # --- other Incus servers ------------------------------------------------------------------------------------------
 
     async def _on_incus(self, origin: ImageOrigin, said: Said) -> Offer:
-        wanted = origin.fingerprint
-        if len(wanted) < _FINGERPRINT_LENGTH:
-            wanted = await self._target_of(origin, wanted or origin.alias, said) or wanted
+        wanted = origin.fingerprint or origin.alias
+        if not FINGERPRINT.fullmatch(wanted.lower()):
+            wanted = await self._target_of(origin, wanted, said) or origin.fingerprint
         found = await self._object(origin, f"/1.0/images/{quote(wanted, safe='')}", said, secret=True)
         try:
             image = msgspec.convert(found, Image, strict=False)
-            if len(image.fingerprint) > _FINGERPRINT_LENGTH:
-                raise ValueError("its fingerprint is too long")
+            if not FINGERPRINT.fullmatch(image.fingerprint):
+                raise ValueError("its fingerprint is none")
             if image.architecture:
                 architectures.number_of(image.architecture)
         except (msgspec.ValidationError, RecursionError, ValueError) as error:
             raise MemberError(f"Failed getting image: the server's answer is no image: {error}") from error
+        if not image.fingerprint.startswith(wanted.lower()):
+            raise MemberError(f"Failed getting image: the server offers {image.fingerprint} instead of {wanted!r}")
         return Offer(
             fingerprint=image.fingerprint,
             kind=image.type,
@@ -276,7 +278,7 @@ class RemoteImages:
         address = answer.headers.get("Incus-Image-URL") or answer.headers.get("LXD-Image-URL") or ""
         if not fingerprint:
             raise MemberError("Missing Incus-Image-Hash header")
-        if not fingerprint.isprintable():
+        if not FINGERPRINT.fullmatch(fingerprint.lower()):
             raise MemberError("Invalid Incus-Image-Hash header")
         if not address:
             raise MemberError("Missing Incus-Image-URL header")

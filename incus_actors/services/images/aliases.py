@@ -25,6 +25,8 @@ def check_wished(aliases: Sequence[ImageAliasName]) -> None:
     if len(aliases) > WISHED_MAX:
         raise BadRequestError(f"An image can be given at most {WISHED_MAX} aliases at once")
     for alias in aliases:
+        if not alias.name:
+            raise BadRequestError("An image alias needs a name")
         check_plain(alias.name, "image alias")
     if len({alias.name for alias in aliases}) < len(aliases):
         raise BadRequestError("An alias is given twice")

@@ -17,7 +17,7 @@ from typing import TYPE_CHECKING, Any
 import msgspec
 
 from incus_actors.actors.host import IMAGES_PATH, Host
-from incus_actors.actors.images.images import FINGERPRINT, FetchImage, Reconcile
+from incus_actors.actors.images.images import FetchImage, Reconcile
 from incus_actors.actors.runtime.ref import AskError
 from incus_actors.actors.runtime.system import ActorSystem
 from incus_actors.actors.storage.uploads import Uploads
@@ -37,6 +37,7 @@ from incus_actors.errors import (
 from incus_actors.model.architectures import number_of
 from incus_actors.model.caller import Caller
 from incus_actors.model.images import (
+    FINGERPRINT,
     Image,
     ImagePatch,
     ImagePut,

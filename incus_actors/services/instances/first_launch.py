@@ -10,11 +10,11 @@ from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
 
 from incus_actors.actors.host import STORAGE_PATH, Host
-from incus_actors.actors.images.images import FINGERPRINT
 from incus_actors.actors.runtime.ref import AskError
 from incus_actors.actors.runtime.system import ActorSystem
 from incus_actors.actors.storage.messages import ExpectImage, ForgetExpected
 from incus_actors.drivers.storage.specs import PoolSpec
+from incus_actors.model.images import FINGERPRINT
 
 ASK_S = 5.0
 

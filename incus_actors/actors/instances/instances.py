@@ -315,7 +315,10 @@ class InstancesSupervisor(Actor):
             return ""  # it has gone, or moved: where it is now it is told of, too
         except ApiError as error:
             _log.info("instance %d follows its profiles later: %s", instance_id, error)
-            return ""
+        with contextlib.suppress(NotFoundError):
+            if self._host.status(self._host.record(instance_id)) is not RunStatus.STOPPED:
+                return "It is busy, and tries to take the change afterwards"
+        return ""
 
     # --- at its end -----------------------------------------------------------------------------------------
 

@@ -19,7 +19,8 @@ from incus_actors.model.caller import Caller
 from incus_actors.model.transaction import NOTHING, Transaction
 from incus_actors.state.transactions.instances import InstanceChange
 
-FOLLOW_S: Final = 20.0  #: so long an instance may take to follow a profile before the change is answered without it
+#: So long an instance may take to follow a profile before the change is answered without it. A machine is asked twice for its memory, 10 s each.
+FOLLOW_S: Final = 25.0
 
 
 class ActorFor(msgspec.Struct, frozen=True):

@@ -15,7 +15,7 @@ from msgspec.structs import replace
 
 from incus_actors import lazy
 from incus_actors.actors.host import STORAGE_PATH, Host, check_free, check_usable
-from incus_actors.actors.instances.messages import AwaitStop, Resume, Settle, Stop, Update, actor_of
+from incus_actors.actors.instances.messages import AwaitStop, ProfilesChanged, Resume, Settle, Stop, Update, actor_of
 from incus_actors.actors.plans.kinds import Kind, Step, Work
 from incus_actors.actors.plans.plans import last_portion
 from incus_actors.actors.runtime.ref import AskError
@@ -44,6 +44,7 @@ from incus_actors.errors import ApiError, BadRequestError, NotFoundError
 from incus_actors.model.instances import Devices
 from incus_actors.model.transaction import Transaction, joined
 from incus_actors.state.queries import instance_snapshots as queries
+from incus_actors.state.queries import instances as instance_queries
 from incus_actors.state.queries import leases
 from incus_actors.state.queries import plans as plan_queries
 from incus_actors.state.queries.instance_snapshots import InstanceSnapshotRow
@@ -283,6 +284,8 @@ class SnapshotPlans:
 
     async def _go_on(self, work: Work) -> None:
         """Let it run if it did. A start that fails is told, and leaves a stopped instance: nothing is unfinished."""
+        if DISK_SIZE in instance_queries.volatile(self._host.database(), work.subject_id):  # it may fit now
+            await ask_instance(self._system, work.subject_id, ProfilesChanged())
         work.result = await resume_instance(self._system, work.subject_id)
 
     # --- what another instance is ---------------------------------------------------------------------------

@@ -129,7 +129,7 @@ async def test_one_that_hangs_is_not_waited_for_for_long(two, monkeypatch):
     monkeypatch.setattr("incus_actors.actors.instances.instances.FOLLOW_S", 0.2)
     hold = two[1].driver.hold["update_devices"] = asyncio.Event()
     work = spawn(patch(two[0], d=disk("/tmp")), name="test")
-    assert await asyncio.wait_for(work, 15) == ""
+    assert "Instance: c2: It is busy" in await asyncio.wait_for(work, 15)
     hold.set()
 
 

@@ -10,6 +10,7 @@ from instance_kit import machines, until
 
 from incus_actors.actors.host import Host
 from incus_actors.domain.instance_config import DISK_SIZE
+from incus_actors.model.instances import InstanceSnapshotsPost
 from incus_actors.model.resources import ProfilePut
 from incus_actors.state.queries import disk_sizes
 from incus_actors.tasks import spawn
@@ -47,4 +48,13 @@ async def test_a_profile_shrinks_while_the_disk_grows(tmp_path, monkeypatch, mom
         await give("10MiB")
         await second[0]
         assert [call.args[1] >> 20 for call in resize.call_args_list] == [10, 3]
+        assert not disk_sizes.left(machine.database, "default")
+
+
+async def test_a_disk_that_could_not_shrink_counts_as_what_a_restore_has_made_of_it(tmp_path):
+    async with machines(tmp_path) as (machine,):
+        await machine.create(source=NOTHING, devices=root("2MiB"))
+        await machine.instances.snapshots.create("default", "c1", InstanceSnapshotsPost(name="s"))
+        await machine.execute("INSERT INTO instances_config (instance_id, key, value) VALUES (1, ?, '1GiB')", DISK_SIZE)
+        await machine.instances.snapshots.restore("default", "c1", "s")
         assert not disk_sizes.left(machine.database, "default")

@@ -1,13 +1,15 @@
 """A volume can take more room where it arrives than its quota has counted where it was: holes, shared data and pieces of compressed files
 may be written out.
 
-Owns how much of that is taken from restricted projects that limit their disks; used for moves and for copies that follow. Must never
+Owns how much of that is taken from restricted projects that limit their disks; used for moves, refreshes and for copies that follow. Must never
 refuse a volume that is merely full.
 """
 
 from __future__ import annotations
 
 from collections.abc import Mapping
+from pathlib import Path
+from typing import Final
 
 from msgspec.structs import replace
 
@@ -17,12 +19,15 @@ from incus_actors.domain.generations import key_of, newest, of
 from incus_actors.domain.instance_config import DISK_SIZE
 from incus_actors.drivers.storage.base import StorageDriver
 from incus_actors.drivers.storage.generations import Generations, Weighs
-from incus_actors.drivers.storage.sizes import full_bytes, own_size, too_much
+from incus_actors.drivers.storage.sizes import full_bytes, own_size, room, too_much
 from incus_actors.drivers.storage.specs import PoolSpec, VolumeSpec
+from incus_actors.drivers.storage.written import apparent_bytes
 from incus_actors.errors import UNREADABLE, ApiError, BadRequestError
 from incus_actors.state.queries import instances as queries
 from incus_actors.state.queries import leases
 from incus_actors.state.queries.instances import InstanceRecord
+
+APPARENT_BYTES_FREE: Final = 4 << 30
 
 
 def as_it_is(host: Host, record: InstanceRecord, volume: VolumeSpec) -> VolumeSpec:
@@ -64,6 +69,22 @@ async def check_fits(driver: StorageDriver, volume: VolumeSpec, snapshot: str) -
     """Raise MemberError if a volume that goes back to a snapshot would be more than its size, which may have been larger then."""
     if (size := own_size(volume)) and size < (least := await driver.size_min(volume, snapshot)):
         raise too_much(volume, least)
+
+
+async def check_apparent_size(host: Host, volume: VolumeSpec, tree: Path) -> None:
+    """Raise BadRequestError before rsync or sqfstar are given a `tree` of a volume whose files are far longer than that is: they read
+    every hole, and a petabyte of them costs no quota. Also DriverError."""
+    if (limit := limit_of(host, volume)) is None:
+        return
+    if volume.kind != "custom" and not own_size(volume):  # its instance says that, not its row
+        record = queries.find(host.database(), volume.project, volume.name)
+        volume = volume if record is None else host.volume_of(record)
+    most = APPARENT_BYTES_FREE + 4 * (room(volume) or limit)
+    if (length := await apparent_bytes(tree)) > most:
+        raise BadRequestError(
+            f'With holes and hard links the files of "{volume.name}" have {length >> 20} MiB: at most {most >> 20} are read for this',
+            remedy="remove its large sparse files, or make a new copy or a tarball instead",
+        )
 
 
 def stream_bytes_max(host: Host, record: InstanceRecord, volume: VolumeSpec) -> int:

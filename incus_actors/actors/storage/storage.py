@@ -285,7 +285,7 @@ class StorageActor(Actor):
     async def _refresh(self, message: RefreshVolume) -> int:
         driver = self._driver(message.volume.pool)
         check_room(self._host, message.volume)  # one that fails leaves a deleted volume
-        return await refresh(driver, message)
+        return await refresh(self._host, driver, message)
 
     async def _undo_refresh(self, driver: StorageDriver, message: UndoRefresh) -> None:
         async with self._remains.counting(driver, message.volume):

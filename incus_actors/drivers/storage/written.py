@@ -1,7 +1,7 @@
-"""Which files of a volume have changed since a moment.
+"""Which files of a volume have changed since a moment, and how long all of them are.
 
-Owns the question to `find`, which follows no links; what tenants call their files is only passed on. Called
-by services/protection/lost.py. Must never hold the event loop up, however many files there are.
+Owns the questions to `find`, which follows no links; what tenants call their files is only passed on. Called
+by services/protection/lost.py and actors/storage/growth.py. Must never hold the event loop up, however many files there are.
 """
 
 from __future__ import annotations
@@ -42,3 +42,15 @@ async def written_since(volume: Path, since_s: float, most: int) -> list[Written
             if len(found) >= most:
                 break
     return sorted(found[:most], key=lambda one: (-one.changed_s, one.path))
+
+
+async def apparent_bytes(tree: Path) -> int:
+    """Return what a program reads that knows no holes or hard links; files up to 16 KiB are left out. Raises DriverError."""
+    total, rest = 0, b""
+    command = ("find", str(tree), "-type", "f", "-size", "+16k", "-printf", r"%s\n")
+    sizes = commands.output_of(*command, accepted=(0, 1), within=commands.Within(reads=(tree,)))  # 1: a file has gone
+    async with contextlib.aclosing(sizes) as chunks:
+        async for chunk in chunks:
+            *lines, rest = (rest + chunk).split(b"\n")
+            total += sum(map(int, lines))
+    return total

@@ -16,10 +16,11 @@ from incus_actors.actors.host import STORAGE_PATH, Host, check_usable
 from incus_actors.actors.instances.disks import reading
 from incus_actors.actors.instances.snapshot_plans import check_whole
 from incus_actors.actors.runtime.system import ActorSystem
+from incus_actors.actors.storage.growth import check_apparent_size
 from incus_actors.actors.storage.messages import ActivateVolume, VolumeUsage
 from incus_actors.drivers.base import DriverError, ProgressReport, RunStatus
 from incus_actors.drivers.images.metadata import read_metadata
-from incus_actors.drivers.images.pack import pack
+from incus_actors.drivers.images.pack import SQUASHFS, pack
 from incus_actors.drivers.storage.pool_threads import on_pool
 from incus_actors.errors import ApiError, BadRequestError, NotFoundError
 from incus_actors.model.caller import Caller
@@ -78,6 +79,8 @@ class PublishService:
         algorithm = post.compression_algorithm or queries.setting(
             self._host.database(), project, "images.compression_algorithm"
         )
+        if algorithm == SQUASHFS:
+            await check_apparent_size(self._host, self._host.volume_of(record), volume)
         packed = pack(volume, metadata, algorithm, self._host.directory / "images")
         watched = self._watched(packed, record, snapshot, report)
         upload = Upload(

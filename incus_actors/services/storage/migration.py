@@ -23,6 +23,7 @@ from msgspec.structs import replace
 from incus_actors.actors.host import STORAGE_PATH, Host
 from incus_actors.actors.instances.disks import check_named, check_same, held, reading, spec_of
 from incus_actors.actors.runtime.system import ActorSystem
+from incus_actors.actors.storage.growth import check_apparent_size
 from incus_actors.actors.storage.messages import Bring, CreateVolume, ReceiveVolume, RefreshVolume
 from incus_actors.drivers import rsync
 from incus_actors.drivers.rsync import Wire
@@ -145,6 +146,7 @@ class VolumeMigrator:
             check_named(self._host, name, parcel.ids)
             with reading(self._host, parcel.row, name):
                 async with held(self._host, volume, name), driver.readable(volume, name) as path:
+                    await check_apparent_size(self._host, volume, path)
                     await rsync.send(path, files, whole=bool(form), sums=form == SUMS)
 
     # --- taking in ------------------------------------------------------------------------------------------

@@ -17,6 +17,7 @@ from typing import Any, Protocol, TypeVar
 
 from incus_actors.actors.host import Host
 from incus_actors.actors.instances.disks import reading, spec_of
+from incus_actors.actors.storage.growth import check_apparent_size
 from incus_actors.actors.storage.messages import Bring
 from incus_actors.actors.storage.plans import SNAPSHOTS, Refresh
 from incus_actors.drivers import rsync
@@ -76,9 +77,8 @@ class VolumeFiles:
                     counting = CountingWire(wire, counted)
                     await receive(path, counting, whole=True, sums=await counting.skips_end())
                 return
-            with reading(host, row, name):
-                async with host.storage[row.driver].readable(spec_of(host, row), name) as source:
-                    await rsync.renew(source, path)
+            async with self._source(row, name) as source:
+                await rsync.renew(source, path)
 
         return bring
 
@@ -89,11 +89,18 @@ class VolumeFiles:
         row = queries.by_id(host.database(), volume_id)
         if row is None or row.node_id != host.member_id():
             raise NotFoundError(NOT_FOUND)
+        async with self._source(row, snapshot) as source:
+            if sums:
+                await wire.end()
+            await rsync.send(source, wire, whole=True, sums=sums)
+
+    @contextlib.asynccontextmanager
+    async def _source(self, row: VolumeRow, snapshot: str) -> AsyncIterator[Path]:
+        host, volume = self._host, spec_of(self._host, row)
         with reading(host, row, snapshot):
-            async with host.storage[row.driver].readable(spec_of(host, row), snapshot) as source:
-                if sums:
-                    await wire.end()
-                await rsync.send(source, wire, whole=True, sums=sums)
+            async with host.storage[row.driver].readable(volume, snapshot) as tree:
+                await check_apparent_size(host, volume, tree)
+                yield tree
 
 
 async def receive(path: Path, wire: Wire, *, whole: bool, sums: bool = False, of_tenant: bool = False) -> None:

@@ -10,8 +10,6 @@ import contextlib
 from collections.abc import Awaitable
 from pathlib import Path
 
-from incus_actors.actors.host import Host
-from incus_actors.actors.storage.growth import check_apparent_size
 from incus_actors.actors.storage.messages import RefreshVolume, UndoRefresh
 from incus_actors.drivers.disk_room import while_checked
 from incus_actors.drivers.storage import trees
@@ -22,8 +20,8 @@ from incus_actors.drivers.storage.sizes import check_beside, disk_at, own_size, 
 from incus_actors.drivers.storage.specs import VolumeSpec
 
 
-async def refresh(host: Host, driver: StorageDriver, wish: RefreshVolume) -> int:
-    """Do it; return its size, which is less than before for a smaller ISO image. Raises what `bring` raises, BadRequestError, DriverError."""
+async def refresh(driver: StorageDriver, wish: RefreshVolume) -> int:
+    """Do it; return its size, which is less than before for a smaller ISO image. Raises what `bring` raises, and DriverError."""
     volume = wish.volume
     await driver.create_snapshot(volume, MOMENT)
     path = await driver.activate_volume(volume)
@@ -31,7 +29,6 @@ async def refresh(host: Host, driver: StorageDriver, wish: RefreshVolume) -> int
     for snapshot in (*wish.snapshots, ""):
         renewing = driver.renewing(volume) if isinstance(driver, Nests) else contextlib.nullcontext()
         async with renewing, set_apart(volume, path) as tree:
-            await check_apparent_size(host, volume, tree)
             await _bounded(driver, volume, wish.bring(snapshot, tree), tree)
         if volume.kind == "virtual-machine":
             await check_beside(path, volume.config)

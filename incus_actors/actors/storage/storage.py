@@ -70,6 +70,7 @@ from incus_actors.state.queries import volumes as volume_queries
 from incus_actors.state.transactions import volumes as transactions
 
 with lazy.imports():
+    from incus_actors.actors.storage.growth import check_apparent_size
     from incus_actors.actors.storage.refresh import refresh, undo_refresh
 
 _log = logging.getLogger(__name__)
@@ -285,7 +286,12 @@ class StorageActor(Actor):
     async def _refresh(self, message: RefreshVolume) -> int:
         driver = self._driver(message.volume.pool)
         check_room(self._host, message.volume)  # one that fails leaves a deleted volume
-        return await refresh(self._host, driver, message)
+
+        async def bring(snapshot: str, tree: Path) -> None:
+            await check_apparent_size(self._host, message.volume, tree)
+            await message.bring(snapshot, tree)
+
+        return await refresh(driver, replace(message, bring=bring))
 
     async def _undo_refresh(self, driver: StorageDriver, message: UndoRefresh) -> None:
         async with self._remains.counting(driver, message.volume):

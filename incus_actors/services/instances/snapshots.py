@@ -17,7 +17,6 @@ from msgspec.structs import replace
 from incus_actors import lazy
 from incus_actors.actors.host import Host, check_usable, source_of
 from incus_actors.actors.instances import disks
-from incus_actors.actors.instances.updates import check_honoured
 from incus_actors.actors.plans.plans import Plans, busy
 from incus_actors.actors.runtime.ref import AskError
 from incus_actors.actors.runtime.system import ActorSystem
@@ -47,6 +46,7 @@ from incus_actors.tasks import spawn
 with lazy.imports():
     from incus_actors.actors.instances import nics, snapshot_plans
     from incus_actors.actors.instances.stateful import check_stateful
+    from incus_actors.actors.instances.updates import check_honoured
     from incus_actors.actors.storage import attached_snapshots
     from incus_actors.services.storage.snapshots import expiry, next_name, normal_time
     from incus_actors.state.transactions import instance_snapshots as transactions

@@ -13,7 +13,7 @@ from typing import Any, Final
 from msgspec import Struct
 
 from incus_actors.errors import ForbiddenError, NotFoundError
-from incus_actors.gateway.operations import Operation, Operations, Scope
+from incus_actors.gateway.operations import RUNNING, Operation, Operations, Scope
 from incus_actors.model.caller import Caller
 
 Rendered = dict[str, Any]
@@ -68,6 +68,16 @@ class VisibleOperations(Struct, frozen=True):
             operation = self.local(operation_id)
         await operation.wait(timeout_s)
         return operation.render()
+
+    async def has_token(self, project: str, secret: str) -> bool:
+        """Return whether a token with this secret still runs in a project: here, or on a member that answers."""
+
+        def is_among(found: list[Rendered]) -> bool:
+            tokens = (one for one in found if one["class"] == "token" and one["status_code"] == RUNNING)
+            return any(one["metadata"]["secret"] == secret for one in tokens)
+
+        scope, elsewhere = Scope(frozenset({project}), strict=True), self.operations.elsewhere
+        return is_among(self.operations.local(scope)) or (elsewhere is not None and is_among(await elsewhere(scope)))
 
     def _token(self, operation_id: str) -> Rendered | None:
         return self.operations.rendered(operation_id) if self.operations.get(operation_id) is None else None

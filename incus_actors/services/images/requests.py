@@ -10,7 +10,7 @@ import secrets
 from collections.abc import Awaitable, Callable, Mapping
 from typing import TYPE_CHECKING, Any, Protocol, TypeVar
 
-from incus_actors.errors import BadRequestError, MemberError
+from incus_actors.errors import BadRequestError, MemberError, NotFoundError
 from incus_actors.services.images.aliases import check_wished
 from incus_actors.services.images.rows import missing
 from incus_actors.services.images.secrets import VALID_S
@@ -53,11 +53,24 @@ class ImageRequests:
             return self._images.public_images(project or "default")
         return visible(caller, project, self._images.list_images(project))
 
-    def shown(self, project: str, fingerprint: str, secret: str, caller: Caller) -> Image:
-        """Return an image if the caller may see it: a stranger a public one, or with its `secret`. Raises NotFoundError."""
+    async def shown(
+        self,
+        project: str,
+        fingerprint: str,
+        secret: str,
+        caller: Caller,
+        has_token: Callable[[str, str], Awaitable[bool]],
+    ) -> Image:
+        """Return an image if the caller may see it: a stranger a public one, or with its `secret`, for as long as the project
+        `has_token` with that. Raises NotFoundError."""
         if caller.trusted:
             return self._images.get(project, fingerprint)
-        return self._images.shown_to_strangers(project, fingerprint, secret)
+        image = self._images.shown_to_strangers(
+            project, fingerprint, secret
+        )  # first: a guess costs other members nothing
+        if not image.public and not await has_token(project, secret):
+            raise NotFoundError(f'Image "{fingerprint}" not found')
+        return image
 
     def holder(self, fingerprint: str, caller: Caller) -> int | None:
         """Return another member that is to send an image's files; None: this one."""

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import hashlib
 import hmac
+import secrets
 import time
 from collections.abc import Callable
 from pathlib import Path
@@ -26,7 +27,7 @@ class ImageSecrets:
 
     def make(self, project: str, fingerprint: str, tenant: str = "") -> str:
         """Return a secret for one image of a project; `tenant`: the certificate on whose rights it depends. Raises OSError."""
-        terms = f"{int(self._clock_s()) + VALID_S:x}" + (f"-{tenant}" if tenant else "")
+        terms = f"{int(self._clock_s()) + VALID_S:x}-{tenant}-{secrets.token_hex(8)}"  # each can be cancelled alone
         return terms + self._sign("fetch", project, fingerprint, terms)
 
     def check(self, project: str, fingerprint: str, secret: str, may_use: Callable[[str], bool]) -> bool:
@@ -34,7 +35,7 @@ class ImageSecrets:
         terms, signature = secret[:-64], secret[-64:]
         if not secret.isascii() or not hmac.compare_digest(self._sign("fetch", project, fingerprint, terms), signature):
             return False
-        until, _, tenant = terms.partition("-")
+        until, tenant, *_ = f"{terms}-".split("-")  # those of older releases have fewer parts
         return int(until, 16) >= self._clock_s() and (not tenant or may_use(tenant))
 
     def _sign(self, *parts: str) -> str:

@@ -15,7 +15,7 @@ def test_a_secret_opens_one_image_for_a_while(tmp_path: Path) -> None:
     assert secrets.check("p", A, secret, bool)
     others = [("p", B), ("q", A)]
     assert [other for other in others if secrets.check(*other, secret, bool)] == []
-    later = f"{int(secret[:-64], 16) + 9999:x}{secret[-64:]}"
+    later = f"f{secret}"
     assert not any(secrets.check("p", A, bad, bool) for bad in ("", "x", secret[1:], later, "é" * 80, "0" * 72))
     now[0] += VALID_S + 1
     assert not secrets.check("p", A, secret, bool)

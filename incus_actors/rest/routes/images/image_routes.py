@@ -51,6 +51,7 @@ from incus_actors.rest.routes.images.image_push_routes import SECRET, token_of
 from incus_actors.tasks import spawn
 
 with lazy.imports():
+    from incus_actors.gateway.visible_operations import VisibleOperations
     from incus_actors.image_form import ImageForm
     from incus_actors.services.images.aliases import check_wished
     from incus_actors.services.images.images import ImageService, Upload, editable
@@ -101,10 +102,11 @@ async def get_images(request: web.Request) -> web.StreamResponse:
     return await listed(request, found, lambda one: url_of("images", one.fingerprint))
 
 
-def _shown(request: web.Request) -> Image:
+async def _shown(request: web.Request) -> Image:
     """Return the image that is asked for, if the caller may see it. Raises NotFoundError."""
-    secret = request.query.get("secret", "")
-    return _service(request).requests.shown(project_of(request), _fingerprint(request), secret, caller(request))
+    asked = project_of(request), _fingerprint(request), request.query.get("secret", "")
+    operations = VisibleOperations(gateway(request).operations, caller(request))
+    return await _service(request).requests.shown(*asked, caller(request), operations.has_token)
 
 
 async def get_replicas(request: web.Request) -> web.StreamResponse:
@@ -114,7 +116,7 @@ async def get_replicas(request: web.Request) -> web.StreamResponse:
 
 async def get_image(request: web.Request) -> web.StreamResponse:
     """One image; the beginning of its fingerprint is enough."""
-    image = _shown(request)
+    image = await _shown(request)
     return sync(image, etag=etag_of(editable(image)))
 
 
@@ -272,7 +274,7 @@ async def refresh_image(request: web.Request) -> web.StreamResponse:
 
 async def export_image(request: web.Request) -> web.StreamResponse:
     """The files, from this member or through it from one that has them."""
-    image = _shown(request)
+    image = await _shown(request)
     async with (
         shown_when_long(request, "Exporting image"),
         _service(request).exporting(project_of(request), image.fingerprint, caller(request)) as files,
@@ -296,7 +298,7 @@ async def export_image(request: web.Request) -> web.StreamResponse:
 
 async def _holder(request: web.Request) -> int | None:
     """Return a member that has the image's files, None if we do."""
-    return _service(request).requests.holder(_shown(request).fingerprint, caller(request))
+    return _service(request).requests.holder((await _shown(request)).fingerprint, caller(request))
 
 
 async def export_split(request: web.BaseRequest, fingerprint: str, files: ImageFiles) -> web.StreamResponse:

@@ -8,6 +8,7 @@ from contextlib import AsyncExitStack
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
+from unittest.mock import AsyncMock
 
 import aiohttp
 import pytest
@@ -77,6 +78,21 @@ async def test_a_private_image_is_pulled_with_a_secret(sites: list[Site]) -> Non
     assert (done["err"], done["metadata"]["fingerprint"]) == ("", fingerprint)
     (image,) = there.machine.image_service.list_images("default")
     assert ([alias.name for alias in image.aliases], image.properties["os"]) == (["a"], "Tiny")
+
+
+@pytest.mark.parametrize("by_another_member", [False, True])
+async def test_a_secret_ends_with_its_token(sites: list[Site], by_another_member: bool) -> None:
+    here, asked = sites[0], sites[by_another_member]
+    operations = here.door.gateway.operations
+    if by_another_member:
+        asked.door.gateway.services.images = here.machine.image_service
+        asked.door.gateway.operations.elsewhere = AsyncMock(side_effect=operations.local)
+    image = f"/1.0/images/{await here.machine.add_image()}"
+    cancelled, kept = [(await here.ask("POST", f"{image}/secret"))["metadata"] for _ in range(2)]
+    await operations.cancel(cancelled["id"])
+    for token, path, code in ((cancelled, "", 404), (cancelled, "/export", 404), (kept, "", 0)):
+        answer = await asked.ask("GET", f"{image}{path}?secret={token['metadata']['secret']}", stranger=True)
+        assert answer["error_code"] == code
 
 
 async def test_a_public_image_is_followed_by_its_name(sites: list[Site]) -> None:

@@ -37,9 +37,9 @@ _ENVIRONMENT_KEPT = ("PATH", "INCUS_ACTORS_TEST_DELAY")
 MESSAGE_LIMIT_BYTES = 8 << 20
 FAREWELL_S: Final = 5.0  #: a helper has to end by itself
 KILLED_S: Final = 2.0  #: the kernel has to end one that was killed
-#: Who answers for the processes that are started.
-working_for: ContextVar[object] = ContextVar("working_for", default=None)
-left_behind: Counter[object] = Counter()  #: of whom how many can't be ended
+#: Who answers for the processes that are started: project and instance.
+working_for: ContextVar[tuple[str, str]] = ContextVar("working_for", default=("", ""))
+left_behind: Counter[tuple[str, str]] = Counter()  #: of whom how many can't be ended
 
 Field = tuple[str, str]
 

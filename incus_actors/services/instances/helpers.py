@@ -16,10 +16,13 @@ from incus_actors.actors.host import Host
 from incus_actors.domain.project_rules import restricted
 from incus_actors.drivers.child import left_behind, working_for
 from incus_actors.errors import BadRequestError
+from incus_actors.model.config_values import parse_size
 from incus_actors.services.projects import guard as project_guard
 from incus_actors.tasks import among
 
 HELPERS_MAX: Final = 64
+#: A project has one on each member for so much of its limit of memory. Each takes some 7 MiB, however small its instance is.
+BYTES_PER_HELPER: Final = 16 << 20
 
 
 class InstanceHelpers:
@@ -30,12 +33,22 @@ class InstanceHelpers:
         self._working: Counter[tuple[str, str]] = Counter()
 
     def check(self, project: str, name: str) -> None:
-        """Raise BadRequestError if there are as many as an instance may have."""
-        full = self._working[project, name] + left_behind[project, name] >= HELPERS_MAX
-        if full and restricted(project_guard.config_of(self._host.database(), project)):
+        """Raise BadRequestError if there are as many as an instance, or its project, may have."""
+        counts = self._working + left_behind
+        in_project = sum(count for whose, count in counts.items() if whose[0] == project)
+        if in_project < HELPERS_MAX or not restricted(
+            config := project_guard.config_of(self._host.database(), project)
+        ):
+            return
+        if counts[project, name] >= HELPERS_MAX:
             raise BadRequestError(
                 f'Instance "{name}" has {HELPERS_MAX} commands and sessions at its files already, as many as a restricted project'
                 " allows"
+            )
+        if (limit := config.get("limits.memory")) and in_project >= parse_size(limit) // BYTES_PER_HELPER:
+            raise BadRequestError(
+                f'Project "{project}" has {in_project} commands and sessions at files on this server, as many as its "limits.memory" allows',
+                remedy="wait for some to end",
             )
 
     @contextmanager

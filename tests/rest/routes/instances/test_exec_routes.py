@@ -138,3 +138,14 @@ async def test_a_helper_that_an_instance_holds_counts_until_it_lets_go(api, monk
     os.kill(held.pid, signal.SIGKILL)
     await held.wait()
     counted.check("default", "c1")
+
+
+async def test_many_small_instances_have_no_more_helpers_than_the_memory_of_their_project_allows(api, monkeypatch):
+    monkeypatch.setattr(helpers, "HELPERS_MAX", 1)
+    rows = "(1, 'restricted', 'true'), (1, 'limits.memory', '32MiB')"
+    await api.machine.execute(f"INSERT INTO projects_config (project_id, key, value) VALUES {rows}", topic="projects")
+    counted = helpers.InstanceHelpers(api.machine.host)
+    with counted.one("other", "c1"), counted.one("default", "c1"):
+        with counted.one("default", "c2"), pytest.raises(BadRequestError, match='"default" has 2 commands'):
+            counted.check("default", "c3")
+        counted.check("default", "c3")

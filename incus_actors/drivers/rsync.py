@@ -19,8 +19,8 @@ _PARTIAL: Final = 23
 SILENCE: Final = ("--filter=-x security.selinux",)
 _ACCEPTED: Final = (0, VANISHED)
 _DAY_S: Final = 24 * 3600.0
-#: With everything that a file can have, and changes of less than a second noticed.
-_WHOLE: Final = ("--numeric-ids", "--sparse", "--modify-window=-1", "--delete", *commands.no_mounts(), *SILENCE)
+#: With everything that a file can have, and changes of less than a second noticed. A second -X: also attributes with the names of rsync's own.
+_WHOLE: Final = ("-X", "--numeric-ids", "--sparse", "--modify-window=-1", "--delete", *commands.no_mounts(), *SILENCE)
 #: Both ends read all that has the same size: files with one time, as of a package or a build, may have changed places. It changes what
 #: the two say to each other, so both must know.
 _SUMS: Final = ("--checksum",)

@@ -43,3 +43,14 @@ async def test_what_the_sender_has_left_out_is_said_in_words(tmp_path, monkeypat
     monkeypatch.setattr(rsync, "_TIDY", ("sh", "-c", "exit 23"))
     with pytest.raises(DriverError, match=r"^Some files of the source can't be read"):
         await rsync.renew(tmp_path, tmp_path)
+
+
+async def test_attributes_of_backups_that_rsync_has_made_in_an_instance_go_along(tmp_path: Path) -> None:
+    source, target = tmp_path / "source", tmp_path / "target"
+    source.mkdir()
+    target.mkdir()
+    (source / "a").touch()
+    os.setxattr(source / "a", "user.rsync.%stat", b"104755 0,0 5:5")
+    await rsync.renew(source, target)
+    assert os.getxattr(target / "a", "user.rsync.%stat") == b"104755 0,0 5:5"
+    assert (target / "a").stat().st_mode == (source / "a").stat().st_mode

@@ -91,9 +91,9 @@ def needs_no_proof(known: Image, origin: ImageOrigin, wish: Wish) -> bool:
 
 def _is_in_line(known: Image, old: Image, origin: ImageOrigin, wish: Wish) -> bool:
     """Return whether an image that is here can succeed `old`, and lose nothing that somebody has wanted of it."""
-    if wish.cached:  # it stays as it is
-        return True
     name = _name_at(origin, known)
+    if wish.cached:  # it stays as it is, but for the aliases that it inherits
+        return bool(name) or known.cached or not old.aliases
     alike = (name, known.public, known.auto_update) == (wish.follow, old.public, old.auto_update)
     return bool(name) and (known.cached or alike)
 

@@ -203,7 +203,9 @@ class RemoteImages:
         try:
             envelope = answer_in(answer.body)
         except (msgspec.MsgspecError, RecursionError) as error:
-            raise MemberError(f"Failed to fetch {below(origin.server, path)}: {answer.status}") from error
+            raise MemberError(
+                f"Failed to fetch {below(origin.server, path)}: {answer.status}, but no answer of an Incus server"
+            ) from error
         metadata = envelope.get("metadata")
         if answer.status == 404:
             raise NotFoundError(str(envelope.get("error") or "Image not found")[:500])

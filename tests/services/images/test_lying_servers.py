@@ -10,7 +10,7 @@ from instance_kit import chunks, unified
 from msgspec.structs import replace
 
 from incus_actors.errors import ApiError
-from incus_actors.model.images import ImageAliasName, ImageSource, ImagesPost
+from incus_actors.model.images import ImageAliasName, ImageAliasPost, ImageSource, ImagesPost
 from incus_actors.services.images.images import Upload
 
 from .test_publish import ROOT
@@ -64,6 +64,16 @@ async def test_no_server_takes_over_an_image_by_naming_it(machine, server, tls):
     with pytest.raises(ApiError, match="has already as another one"):
         await images.refresh("default", followed, ignore)
     assert images.list_images("default") == before
+
+
+async def test_no_server_turns_an_alias_of_the_cache_to_a_private_image(machine, server, tls):
+    images, private, cached = machine.image_service, unified(b"private"), name(server, unified())
+    await images.requests.take(Upload("default", chunks(private), None), None, ROOT).run({})
+    await launch(machine, "c1", replace(request(server, tls, "r"), protocol="incus"))
+    await images.aliases.create("default", ImageAliasPost(name="base", target=cached))
+    name(server, private, has=False)
+    with pytest.raises(ApiError, match="has already as another one"):
+        await images.refresh("default", cached, ignore)
 
 
 @pytest.mark.parametrize("is_cache", [False, True])

@@ -55,14 +55,15 @@ class MetricsService:
 
     async def shown_to(self, caller: Caller, project: str | None) -> bytes:
         """Return the `text` of one project, or of all the caller's (None). Raises ForbiddenError."""
-        if project is None:
-            return await self.text(caller.projects)
-        if caller.projects is not None and project not in caller.projects:
+        if project is not None and caller.projects is not None and project not in caller.projects:
             raise ForbiddenError
-        return await self.text((project,))
+        return await self.text(
+            caller.projects if project is None else (project,), with_consensus=caller.projects is None
+        )
 
-    async def text(self, projects: Collection[str] | None) -> bytes:
-        """Return everything in Prometheus' text format; instances of these projects only (None: all)."""
+    async def text(self, projects: Collection[str] | None, *, with_consensus: bool = True) -> bytes:
+        """Return everything in Prometheus' text format; instances of these projects only (None: all). `with_consensus`: that
+        tells how busy all projects are."""
         async with self._measuring.setdefault(None if projects is None else frozenset(projects), asyncio.Lock()):
             with self._host.database().snapshot() as snapshot:
                 records = queries.all_of(snapshot, projects=projects, node_id=self._host.member_id())
@@ -71,11 +72,12 @@ class MetricsService:
             consensus = (self._host.consensus().status(), self._lanes())
             server = (own_age_s(), self._operations(), self._warnings())
             exposed = self._exposed(records)
-            return await asyncio.to_thread(
-                lambda: exposition(
-                    [*instance_families(found), *_server(*server), *exposed, *consensus_families(*consensus)]
-                )
-            )
+
+            def written() -> bytes:
+                ours = consensus_families(*consensus) if with_consensus else []
+                return exposition([*instance_families(found), *_server(*server), *exposed, *ours])
+
+            return await asyncio.to_thread(written)
 
     async def _measured(
         self, records: Sequence[InstanceRecord], pools: Mapping[tuple[str, str], str]

@@ -8,6 +8,7 @@ import time
 from instance_kit import machines
 
 from incus_actors.drivers.processes import own_age_s
+from incus_actors.model.caller import Caller
 from incus_actors.services.server.metrics import MetricsService
 from incus_actors.tasks import spawn
 
@@ -45,3 +46,11 @@ async def test_uptime_does_not_begin_with_the_first_question(tmp_path):
 
 def test_uptime_goes_on():
     assert own_age_s() < own_age_s()
+
+
+async def test_a_tenant_is_told_nothing_of_the_consensus(tmp_path):
+    async with machines(tmp_path) as (machine,):
+        metrics = MetricsService(machine.host, operations=int, warnings=int, lanes=dict)
+        for projects in (None, frozenset({"default"})):
+            text = await metrics.shown_to(Caller("tls", "", "", projects=projects, trusted=True), "default")
+            assert (b"incus_actors_" in text) == (projects is None)

@@ -279,7 +279,8 @@ async def test_no_memory_is_left_with_one_that_begins_anew(machine, api, way):
         for refresh in sorted({False, way == "refresh"}):
             source = {"type": "copy", "source": "v1", "refresh": refresh}
             assert (await api("POST", "/1.0/instances", {"name": "v2", "source": source}))[1]["err"] == ""
-    assert list(volume.parent.glob(f"*/{FILE}")) == ([] if way == "restore" else [volume / FILE])
+    left = [] if way == "restore" else [volume / FILE]
+    await until(lambda: list(volume.parent.glob(f"*/{FILE}")) == left)  # what was replaced is removed afterwards
 
 
 @pytest.mark.parametrize("removed", [False, True])

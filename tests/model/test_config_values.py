@@ -87,3 +87,8 @@ def test_values_in_yaml(text, right):
 )
 def test_a_number_of_a_row_is_one_whatever_it_holds(text, number):
     assert values.number_or(text, 7) == number
+
+
+def test_a_number_that_is_too_long_for_python_is_out_of_range() -> None:
+    with pytest.raises(ValueError, match=r"value out of range$"):
+        values.RULES["uint32"]("9" * 5000, "")

@@ -6,8 +6,9 @@ ImageService's. Must never do it itself.
 
 from __future__ import annotations
 
+import contextlib
 import secrets
-from collections.abc import Awaitable, Callable, Mapping
+from collections.abc import AsyncIterator, Awaitable, Callable, Mapping
 from typing import TYPE_CHECKING, Any, Protocol, TypeVar
 
 from incus_actors.errors import BadRequestError, MemberError, NotFoundError
@@ -22,12 +23,14 @@ from incus_actors.state.queries import instances as queries
 
 if TYPE_CHECKING:
     from incus_actors.actors.host import Host
+    from incus_actors.drivers.images.base import ImageFiles
     from incus_actors.model.caller import Caller
     from incus_actors.model.images import Image, ImageExportPost, ImagesPost
     from incus_actors.services.images.images import ImageService, Upload
     from incus_actors.services.progress import Report
 
 T = TypeVar("T")
+HasToken = Callable[[str, str], Awaitable[bool]]  #: by project and secret
 _TOKEN = "Image download token"  # noqa: S105 - what an operation is called
 
 
@@ -59,7 +62,7 @@ class ImageRequests:
         fingerprint: str,
         secret: str,
         caller: Caller,
-        has_token: Callable[[str, str], Awaitable[bool]],
+        has_token: HasToken,
     ) -> Image:
         """Return an image if the caller may see it: a stranger a public one, or with its `secret`, for as long as the project
         `has_token` with that. Raises NotFoundError."""
@@ -71,6 +74,15 @@ class ImageRequests:
         if not image.public and not await has_token(project, secret):
             raise NotFoundError(f'Image "{fingerprint}" not found')
         return image
+
+    @contextlib.asynccontextmanager
+    async def exported(
+        self, project: str, fingerprint: str, secret: str, caller: Caller, has_token: HasToken
+    ) -> AsyncIterator[tuple[Image, ImageFiles]]:
+        """Give an image that is `shown`, and its files, which are kept meanwhile. Raises NotFoundError."""
+        image = await self.shown(project, fingerprint, secret, caller, has_token)
+        async with self._images.exporting(project, image.fingerprint, caller) as files:
+            yield image, files
 
     def holder(self, fingerprint: str, caller: Caller) -> int | None:
         """Return another member that is to send an image's files; None: this one."""

@@ -59,6 +59,8 @@ with lazy.imports():
 if TYPE_CHECKING:
     from incus_actors.drivers.images.base import ImageFiles
     from incus_actors.gateway.operations import Operation
+    from incus_actors.model.caller import Caller
+    from incus_actors.services.images.requests import HasToken
 
 _ONE = "/1.0/images/{fingerprint:[^/]+}"
 _CHUNK_BYTES = 256 << 10
@@ -102,11 +104,14 @@ async def get_images(request: web.Request) -> web.StreamResponse:
     return await listed(request, found, lambda one: url_of("images", one.fingerprint))
 
 
+def _asked(request: web.Request) -> tuple[str, str, str, Caller, HasToken]:
+    """Return which image is asked for, and what says whether the caller may see it."""
+    has_token = VisibleOperations(gateway(request).operations, caller(request)).has_token
+    return project_of(request), _fingerprint(request), request.query.get("secret", ""), caller(request), has_token
+
+
 async def _shown(request: web.Request) -> Image:
-    """Return the image that is asked for, if the caller may see it. Raises NotFoundError."""
-    asked = project_of(request), _fingerprint(request), request.query.get("secret", "")
-    operations = VisibleOperations(gateway(request).operations, caller(request))
-    return await _service(request).requests.shown(*asked, caller(request), operations.has_token)
+    return await _service(request).requests.shown(*_asked(request))
 
 
 async def get_replicas(request: web.Request) -> web.StreamResponse:
@@ -274,10 +279,9 @@ async def refresh_image(request: web.Request) -> web.StreamResponse:
 
 async def export_image(request: web.Request) -> web.StreamResponse:
     """The files, from this member or through it from one that has them."""
-    image = await _shown(request)
     async with (
         shown_when_long(request, "Exporting image"),
-        _service(request).exporting(project_of(request), image.fingerprint, caller(request)) as files,
+        _service(request).requests.exported(*_asked(request)) as (image, files),
     ):
         if files.rootfs_file is None:
             extension = "squashfs" if files.rootfs_format == "squashfs" else _EXTENSIONS.get(files.compression, "tar")

@@ -5,7 +5,7 @@ Owns the protocol and the open handles; used by files_helper.py, which has chang
 a pipe in an instance would answer with the host's hardware, or never.
 """
 
-# ruff: noqa: PTH101, PTH102, PTH104, PTH106, PTH108, PTH115, PTH116, PTH208, PTH211
+# ruff: noqa: PTH101, PTH102, PTH104, PTH106, PTH108, PTH114, PTH115, PTH118, PTH120, PTH208, PTH211
 # plain os calls on bytes: names in an instance need not be text
 
 import errno
@@ -29,6 +29,9 @@ EXTENSIONS = (
     (b"hardlink@openssh.com", b"1"),
     (b"fsync@openssh.com", b"1"),
 )
+_LINKS_MAX = 40  #: as the kernel's
+#: Opened before we enter. No path inside leads here: the /proc of an instance doesn't know us.
+_DESCRIPTORS = os.open("/proc/self/fd", os.O_PATH | os.O_CLOEXEC)
 _PLAIN = (stat.S_IFREG, stat.S_IFDIR)
 _MONTHS = ("Jan", "Feb", "Mar", "Apr", "May", "Jun", "Jul", "Aug", "Sep", "Oct", "Nov", "Dec")
 
@@ -99,19 +102,35 @@ def rooted(path: bytes) -> bytes:
 
 
 def open_plain(path: bytes, flags: int, mode: int = 0o644) -> int:
-    """Open a file or directory, following links. Raises OSError for all else, without opening it first."""
+    """Open a file or directory, following links. Raises OSError for all else, which is never opened, even if it takes the place of a file
+    meanwhile: that alone would set a device of the host going."""
+    flags |= os.O_NONBLOCK | os.O_NOCTTY | os.O_CLOEXEC
+    for _ in range(_LINKS_MAX):
+        try:
+            place = os.open(path, os.O_PATH | os.O_CLOEXEC)
+        except FileNotFoundError:
+            if not flags & os.O_CREAT:
+                raise
+        else:
+            return _reopened(place, flags)
+        try:
+            return os.open(path, flags | os.O_EXCL, mode)
+        except FileExistsError:
+            if flags & os.O_EXCL:
+                raise
+        if os.path.islink(path):  # to a file that is to be made
+            path = os.path.join(os.path.dirname(path), os.readlink(path))
+    raise OSError(errno.ELOOP, os.strerror(errno.ELOOP))
+
+
+def _reopened(place: int, flags: int) -> int:
+    """Open the very file that a descriptor of O_PATH means, and close that. Raises OSError."""
     try:
-        kind = stat.S_IFMT(os.stat(path).st_mode)
-    except FileNotFoundError:
-        if not flags & os.O_CREAT:
-            raise
-        kind = stat.S_IFREG
-    if kind in _PLAIN:
-        descriptor = os.open(path, flags | os.O_NONBLOCK | os.O_NOCTTY | os.O_CLOEXEC, mode)
-        if stat.S_IFMT(os.fstat(descriptor).st_mode) in _PLAIN:  # it may have been exchanged meanwhile
-            return descriptor
-        os.close(descriptor)
-    raise OSError(errno.EINVAL, "neither a file nor a directory")
+        if stat.S_IFMT(os.fstat(place).st_mode) not in _PLAIN:
+            raise OSError(errno.EINVAL, "neither a file nor a directory")
+        return os.open(b"%d" % place, flags, dir_fd=_DESCRIPTORS)
+    finally:
+        os.close(place)
 
 
 def incomplete(error: OSError) -> OSError:

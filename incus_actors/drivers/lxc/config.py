@@ -289,6 +289,9 @@ def _privileges(spec: InstanceSpec, facts: LxcMachine) -> list[tuple[str, str]]:
     options = ["idmap=container"] if idmap and facts.idmapped_mounts else []
     if any(is_root_disk(device) and is_true(device.get("readonly")) for device in spec.devices.values()):
         options.append("ro")
+    # liblxc opens its mount points before the group for devices holds, and a backup can bring any node in their place
+    if spec.restricted and not spec.privileged and not is_true(spec.config.get("security.syscalls.intercept.mknod")):
+        options.append("nodev")
     if options:
         items.append(("lxc.rootfs.options", ",".join(options)))
     if spec.privileged:

@@ -305,3 +305,7 @@ def test_a_tenants_rules_do_not_deceive_what_starts_his_commands(key: str, line:
     assert "close\nmkdir errno 10" in policy({key: "close\nmkdir errno 10"}, restricted=True)
     with pytest.raises(BadRequestError, match="forbidden in restricted projects"):
         policy({key: line}, restricted=True)
+
+
+def test_the_start_of_a_tenants_container_opens_no_device_in_its_files() -> None:
+    assert config(replace(SPEC, restricted=True))["lxc.rootfs.options"] == ["idmap=container,nodev"]

@@ -6,6 +6,7 @@ Owns only data, and the stream; used by sender.py and handover.py.
 from __future__ import annotations
 
 import contextlib
+import math
 import time
 from collections.abc import AsyncGenerator, Iterable, Mapping, Sequence
 from typing import Final
@@ -30,6 +31,8 @@ with lazy.imports():
     from incus_actors.actors.instances.snapshot_plans import ask_instance
 
 LITTLE_BYTES: Final = 1024  #: no more than signs of life
+#: Others wait no longer for the difference of a tenant (`stream_bytes_max`): btrfs takes a minute for a deep tree of a few MiB
+SHARED_S: Final = 1.5
 
 
 def kept_snapshots(key: str, rows: Iterable[InstanceSnapshotRow]) -> dict[str, str]:
@@ -88,6 +91,8 @@ class Sending:
         self.moved_s = time.monotonic()
         self.failure = ""  #: why something can't be sent, which the member can't know
         self.over = False  #: nobody wants it any more, though the member may not know that yet
+        self.gave_way = False  #: it was ended for their sake: nothing is broken
+        self.shared = False  #: all small differences to this member wait for it
         self._generations = generations
 
     def taken(self, item: str) -> None:
@@ -103,6 +108,7 @@ class Sending:
         before, kept = self.parts[name]
         base, size = kept.chain.base_of(self._member), 0
         most = kept.stream_bytes_max if newest([name]) and not kept.attached else 0
+        until_s = time.monotonic() + SHARED_S if self.shared and kept.stream_bytes_max else math.inf
         try:
             async with contextlib.aclosing(
                 self._generations.difference(self.pool, name, before, self._member, base)
@@ -110,6 +116,9 @@ class Sending:
                 async for chunk in chunks:
                     if self.over:
                         raise DriverError("It is not wanted any more")
+                    if time.monotonic() > until_s:
+                        self.gave_way = True
+                        raise DriverError("A difference takes long, and is sent again by itself")
                     size += len(chunk)
                     if 0 < most < size:
                         raise DriverError("Written out, its files are many times what its disk may hold")

@@ -361,6 +361,7 @@ class CopySender:
         generations = self._host.generations(pool)
         assert generations is not None
         sending = sending or Sending(pool, generations, member)
+        sending.shared = self._lanes.get((member, 0)) is asyncio.current_task()
         for kept, parts in together:
             chain = kept.chain
             keep = chain.let_go(member)
@@ -372,6 +373,10 @@ class CopySender:
             answers = await self._answered(member, sending, wanted)
         except ApiError as error:
             reason = MemberError(sending.failure) if sending.failure else error
+            if sending.gave_way:
+                for kept, _ in together:
+                    kept.chain.failed(member, sending.failure, raw_ms(), most_ms=0)
+                return
             self._failed(member, (kept for kept, _ in together), reason)
             self._let_rest(member, together)
             return

@@ -86,7 +86,7 @@ async def test_who_changes_much_all_the_time_keeps_nobody_from_being_copied(monk
     assert "c3" in sent[2:]
 
 
-@pytest.mark.parametrize("where", ["owner", "member"])
+@pytest.mark.parametrize("where", ["owner", "member", "slow"])
 async def test_whose_difference_breaks_a_stream_goes_alone(monkeypatch: pytest.MonkeyPatch, where: str) -> None:
     """btrfs sends no path of more than 4,096 bytes: with one, a tenant ended the protection of all instances of his member."""
     sender, streams = with_copies(1, 2), list[list[str]]()
@@ -96,11 +96,15 @@ async def test_whose_difference_breaks_a_stream_goes_alone(monkeypatch: pytest.M
         if where == "owner" and name.startswith("1-"):
             raise DriverError("File name too long")
 
+    if where == "slow":
+        monkeypatch.setattr("incus_actors.actors.copies.kept.SHARED_S", -1)
+        sender._kept[1].stream_bytes_max = 1 << 20
+
     async def answered(_member: int, sending: Sending, wanted: list[Any]) -> list[str]:
         streams.append([part.name[0] for part in wanted])
         async for _ in sending.stream(()):
             pass
-        return ["failed" if "1" in streams[-1] else ""] * len(wanted)
+        return ["failed" if "1" in streams[-1] and where != "slow" else ""] * len(wanted)
 
     monkeypatch.setattr(sender, "_answered", answered)
     monkeypatch.setattr(sender._host, "generations", lambda _: SimpleNamespace(difference=difference), raising=False)
@@ -111,11 +115,11 @@ async def test_whose_difference_breaks_a_stream_goes_alone(monkeypatch: pytest.M
         for number, kept in sender._kept.items():
             kept.chain.told(2, [f"{number}-a@0.1-x"])
             kept.chain.followers[2].due_ms = 0
-        await sender._serve(2)
+        sender._begin((2, 0), sender._serve(2), "together")
         while sender._lanes:
             await asyncio.sleep(0)
     assert (streams[0], sorted(streams[1:])) == (["1", "2"], [["1"], ["2"]])
-    assert [bool(kept.chain.followers[2].problem) for kept in sender._kept.values()] == [True, False]
+    assert [bool(kept.chain.followers[2].problem) for kept in sender._kept.values()] == [where != "slow", False]
 
 
 async def test_a_copy_that_is_taken_away_while_another_pool_is_served_is_passed_over(

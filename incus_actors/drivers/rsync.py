@@ -51,7 +51,7 @@ class Wire(Protocol):
 
 async def renew(source: Path, target: Path) -> None:
     """Make one directory of this machine what another one is. Raises DriverError."""
-    within = commands.Within(live=(source,), writes=(target,))
+    within = commands.Within(live=(source,), writes=(target,), patient=True)
     argv = (*_TIDY, str(target), "rsync", "-aHAX", *_WHOLE, *_SUMS, f"{source}/", f"{target}/")
     with _in_words():
         await commands.run(*argv, timeout_s=_DAY_S, within=within)
@@ -80,7 +80,7 @@ async def send(source: Path, wire: Wire, *, whole: bool, sums: bool = False) -> 
     )
     plain = () if whole else (*SILENCE, "--delete")
     command = (*_KEEP, "rsync", *options, *plain, *(_SUMS if sums else ()), f"{source}/", "there:/", "-e", _SHELL)
-    await _converse(wire, *command, within=commands.Within(live=(source,)))
+    await _converse(wire, *command, within=commands.Within(live=(source,), patient=True))
 
 
 async def receive(target: Path, wire: Wire, *, whole: bool, sums: bool = False, of_tenant: bool = False) -> None:
@@ -94,7 +94,7 @@ async def receive(target: Path, wire: Wire, *, whole: bool, sums: bool = False, 
     server = ("rsync", "--server", flags, *options, *plain, *(_SUMS if sums else ()), ".", f"{target}/")
     command = (*_TIDY, str(target), *server)
     await _converse(
-        wire, *(_BOUNDED if of_tenant else ()), *command, within=commands.Within(writes=(target,), patient=of_tenant)
+        wire, *(_BOUNDED if of_tenant else ()), *command, within=commands.Within(writes=(target,), patient=True)
     )
 
 

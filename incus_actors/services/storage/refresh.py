@@ -14,6 +14,7 @@ from functools import partial
 from itertools import count
 from pathlib import Path
 from typing import Any, Protocol, TypeVar
+from weakref import WeakValueDictionary
 
 from incus_actors.actors.host import Host
 from incus_actors.actors.instances.disks import reading, spec_of
@@ -35,6 +36,7 @@ from incus_actors.state.transactions import volumes as transactions
 from incus_actors.state.transactions.plans import volume_snapshots_alone
 from incus_actors.state.transactions.volumes import NewSnapshot
 
+REFRESHES_MAX = 4  #: from the volumes of one project, at the same time on one member
 _BROKEN = "The connection to the source broke off"
 
 
@@ -64,6 +66,8 @@ class VolumeFiles:
     def __init__(self, host: Host, fetch: VolumeFetcher) -> None:
         self._host = host
         self._fetch = fetch
+        #: By project: rsync reads all of both sides, which no limit of processors counts. Who sends takes none, so no two wait for each other.
+        self._turns: WeakValueDictionary[int, asyncio.Semaphore] = WeakValueDictionary()
 
     def of(self, row: VolumeRow, snapshot: str, counted: Callable[[int], None]) -> Bring:
         """Return how a directory becomes what a volume is, or what one `snapshot` of it holds. `counted`: told the size of each piece
@@ -71,7 +75,10 @@ class VolumeFiles:
         host = self._host
 
         async def bring(wanted: str, path: Path) -> None:
-            name = wanted or snapshot
+            async with self._turns.setdefault(row.project_id, asyncio.Semaphore(REFRESHES_MAX)):
+                await renew(wanted or snapshot, path)
+
+        async def renew(name: str, path: Path) -> None:
             if row.node_id != host.member_id():
                 async with self._fetch.wire(row.node_id or 0, row.id, name) as wire:
                     counting = CountingWire(wire, counted)

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import asyncio
+
 import pytest
 from instance_kit import ignore
 
@@ -49,3 +51,17 @@ async def test_nor_has_what_becomes_a_squashfs(machine):
         await machine.image_service.publisher.publish(
             "default", post, ignore, ignore, Caller("unix", "root", "@", trusted=True)
         )
+
+
+async def test_a_project_has_few_refreshes_at_a_time(machine, monkeypatch, tmp_path):
+    row, steps = machine.volumes.tools.find(at("v")), []
+
+    async def renew(*_):
+        steps.append("begun")
+        await asyncio.sleep(0.2)
+        steps.append("done")
+
+    monkeypatch.setattr("incus_actors.drivers.rsync.renew", renew)
+    monkeypatch.setattr("incus_actors.services.storage.refresh.REFRESHES_MAX", 1)
+    await asyncio.gather(*(machine.volumes.files.of(row, "", ignore)("", tmp_path) for _ in range(2)))
+    assert steps == ["begun", "done"] * 2

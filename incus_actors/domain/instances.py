@@ -15,6 +15,7 @@ from msgspec import Struct
 
 from incus_actors import lazy
 from incus_actors.domain.disk_devices import check_disk, effective, inside_path, state_bytes
+from incus_actors.domain.leases.leases import LOSS, STATE
 from incus_actors.domain.unix_devices import CHOSEN, check_chosen, check_unix_device
 from incus_actors.errors import BadRequestError, MemberError
 
@@ -66,6 +67,8 @@ def expand_config(profiles: Iterable[ProfileLayer], own: Config) -> dict[str, st
     expanded: dict[str, str] = {}
     for profile in profiles:
         expanded.update(profile.config)
+    for told in (STATE, LOSS):  # only the cluster says how an instance is protected
+        expanded.pop(told, None)
     expanded.update(own)
     return dict(sorted(expanded.items()))
 

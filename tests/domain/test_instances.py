@@ -137,3 +137,8 @@ def test_users_keep_the_idmap_keys():
 
 def test_a_profile_has_what_only_machines_can():
     check_each_device({"t": {"type": "tpm"}}, None, "default", "")
+
+
+def test_no_profile_says_how_an_instance_is_protected():
+    said = {"user.actors.ha.state": "protected", "user.actors.ha.loss": "0s"}
+    assert expand_config([ProfileLayer("a", said, {})], {}) == {}

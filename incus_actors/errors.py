@@ -13,6 +13,7 @@ from typing import ClassVar
 #: What reading a value raises that should never have been written down. Who goes over rows of many objects catches these for
 #: each object, so that one costs itself and nobody else.
 UNREADABLE = (ValueError, TypeError, LookupError, ArithmeticError, AttributeError)
+MOVED = "It has just moved to another cluster member: try again"
 _OUR_OWN_REFUSALS = ("Invalid configuration key: ", " is not supported by this server", ", which this server hasn't")
 _ERRNO = re.compile(r"\[Errno -?\d+\] ")  #: how Python begins the text of an OSError, which many texts repeat
 

@@ -22,7 +22,7 @@ from aiohttp import hdrs, web
 from multidict import CIMultiDict
 from yarl import URL
 
-from incus_actors.errors import ConflictError, MemberError, MemberUnreachableError, OutcomeUnknownError
+from incus_actors.errors import MOVED, ConflictError, MemberError, MemberUnreachableError, OutcomeUnknownError
 from incus_actors.gateway.access import (
     DETOUR,
     FORWARDED_ADDRESS,
@@ -46,7 +46,6 @@ SILENT_S = 6.0  #: aiohttp then dials once more for a GET: together less than 10
 TUNNEL_SILENT_S = 9.0
 KEEPALIVE_S = 30.0  #: below the keep-alive time of our listeners: a request never meets a closing connection
 NOT_READY = "Server isn't ready yet"  #: docs/rest-api.md 18: forwarding to a dead member
-MOVED = "It has just moved to another cluster member: try again"
 _LOST = "Lost the connection to the member that worked on the request"
 Body = bytes | AsyncIterator[bytes]
 _CHUNK_BYTES = 64 << 10

@@ -21,6 +21,7 @@ from msgspec import Struct
 from incus_actors.clock import raw_ms
 from incus_actors.consensus.resolution import no_leader
 from incus_actors.errors import (
+    MOVED,
     ApiError,
     BadRequestError,
     ConflictError,
@@ -33,7 +34,6 @@ from incus_actors.errors import (
 )
 from incus_actors.gateway.access import CALLER, caller_of
 from incus_actors.gateway.channels import CLAIM, Claim
-from incus_actors.gateway.forwarding import MOVED
 from incus_actors.gateway.silence import all_sent
 from incus_actors.gateway.upgrades import STARTED
 from incus_actors.model.caller import Caller

@@ -33,6 +33,7 @@ from incus_actors.domain.placement import Candidate
 from incus_actors.domain.project_rules import restricted
 from incus_actors.drivers.base import DriverError
 from incus_actors.errors import (
+    MOVED,
     ApiError,
     BadRequestError,
     ConflictError,
@@ -174,7 +175,7 @@ class InstanceService:
         if found is None:
             raise queries.missing(self._host.database(), project, name)
         if found.node_id != self._host.member_id():
-            raise UnavailableError("Server isn't ready yet")  # the instance moved while it was asked for
+            raise UnavailableError(MOVED)
         return found
 
     @asynccontextmanager

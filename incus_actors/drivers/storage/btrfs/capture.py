@@ -77,7 +77,7 @@ def capture(nested: Nested, directory: Path, subjects: Sequence[Subject], source
             _keep(nested, directory, subject.new, source, patience, None if subject.always else _NESTED_S)
             made.add(subject.new)
         except OSError as error:
-            failed[subject.new] = str(error)
+            failed[subject.new] = _reason(error)
 
     at_once = [subject for subject in subjects if subject.busy or subject.always or not subject.last]
     _together(keep, at_once)
@@ -91,7 +91,7 @@ def capture(nested: Nested, directory: Path, subjects: Sequence[Subject], source
             if _is_another(nested, directory, subject.last, sources[subject.new]):
                 later.append(subject)
         except OSError as error:
-            failed[subject.new] = str(error)
+            failed[subject.new] = _reason(error)
     _together(keep, later)
     for subject in at_once:
         if subject.new in made and subject.last and not subject.always and _is_same(nested, directory, subject):
@@ -185,3 +185,8 @@ def _together(work: Callable[[Subject], None], subjects: Sequence[Subject]) -> N
             list(threads.map(work, [subject for subject in subjects if subject not in alone]))
     for subject in alone:
         work(subject)
+
+
+def _reason(error: OSError) -> str:
+    """Return it without its path, which is the host's: tenants read this in their lists."""
+    return error.strerror or str(error)

@@ -332,3 +332,14 @@ async def test_what_is_compressed_arrives_so_and_what_has_grown_can_be_weighed(s
     await send(old, new, ("v@1", ""))
     assert (new.place / "v@1/file").read_bytes() == b"a" * (16 << 20)
     assert 0 < await new.driver.generations.weight(new.pool, "v@1") < 1 << 20
+
+
+async def test_why_nothing_was_kept_names_no_path_of_the_host(sides, monkeypatch):
+    def fail(*_):
+        raise OSError(36, "File name too long", str(side.place))
+
+    side = sides[0]
+    await side.driver.create_volume(side.volume("v"))
+    monkeypatch.setattr("incus_actors.drivers.storage.btrfs.capture._keep", fail)
+    found = await side.driver.generations.capture(side.pool, [Subject(side.volume("v"), "", "v@1")])
+    assert found.failed == {"v@1": "File name too long"}

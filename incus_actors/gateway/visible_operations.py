@@ -7,7 +7,6 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
-import hmac
 from typing import Any, Final
 
 from msgspec import Struct
@@ -15,6 +14,7 @@ from msgspec import Struct
 from incus_actors.errors import ForbiddenError, NotFoundError
 from incus_actors.gateway.operations import RUNNING, Operation, Operations, Scope
 from incus_actors.model.caller import Caller
+from incus_actors.security.tokens import equal
 
 Rendered = dict[str, Any]
 
@@ -74,7 +74,7 @@ class VisibleOperations(Struct, frozen=True):
 
         def is_among(found: list[Rendered]) -> bool:
             tokens = (one for one in found if one["class"] == "token" and one["status_code"] == RUNNING)
-            return any(one["metadata"]["secret"] == secret for one in tokens)
+            return any(equal(one["metadata"]["secret"], secret) for one in tokens)
 
         scope, elsewhere = Scope(frozenset({project}), strict=True), self.operations.elsewhere
         return is_among(self.operations.local(scope)) or (elsewhere is not None and is_among(await elsewhere(scope)))
@@ -85,7 +85,7 @@ class VisibleOperations(Struct, frozen=True):
     def _with_secret(self, operation_id: str, given: str) -> Operation:
         operation = self.operations.get(operation_id)
         secret = "" if operation is None else str((operation.metadata or {}).get("secret") or "")
-        if operation is None or not secret or not given.isascii() or not hmac.compare_digest(secret, given):
+        if operation is None or not secret or not equal(secret, given):
             raise ForbiddenError
         return operation
 

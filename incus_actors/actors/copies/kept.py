@@ -91,8 +91,8 @@ class Sending:
         self.moved_s = time.monotonic()
         self.failure = ""  #: why something can't be sent, which the member can't know
         self.over = False  #: nobody wants it any more, though the member may not know that yet
-        self.gave_way = False  #: it was ended for their sake: nothing is broken
         self.shared = False  #: all small differences to this member wait for it
+        self.gave_way = False  #: it was ended for their sake: nothing is broken
         self._generations = generations
 
     def taken(self, item: str) -> None:

@@ -372,11 +372,11 @@ class CopySender:
         try:
             answers = await self._answered(member, sending, wanted)
         except ApiError as error:
-            reason = MemberError(sending.failure) if sending.failure else error
             if sending.gave_way:
                 for kept, _ in together:
                     kept.chain.failed(member, sending.failure, raw_ms(), most_ms=0)
                 return
+            reason = MemberError(sending.failure) if sending.failure else error
             self._failed(member, (kept for kept, _ in together), reason)
             self._let_rest(member, together)
             return

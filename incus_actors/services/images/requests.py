@@ -56,21 +56,13 @@ class ImageRequests:
             return self._images.public_images(project or "default")
         return visible(caller, project, self._images.list_images(project))
 
-    async def shown(
-        self,
-        project: str,
-        fingerprint: str,
-        secret: str,
-        caller: Caller,
-        has_token: HasToken,
-    ) -> Image:
+    async def shown(self, project: str, fingerprint: str, secret: str, caller: Caller, has_token: HasToken) -> Image:
         """Return an image if the caller may see it: a stranger a public one, or with its `secret`, for as long as the project
         `has_token` with that. Raises NotFoundError."""
         if caller.trusted:
             return self._images.get(project, fingerprint)
-        image = self._images.shown_to_strangers(
-            project, fingerprint, secret
-        )  # first: a guess costs other members nothing
+        # The signature first: a guess costs other members nothing
+        image = self._images.shown_to_strangers(project, fingerprint, secret)
         if not image.public and not await has_token(project, secret):
             raise NotFoundError(f'Image "{fingerprint}" not found')
         return image

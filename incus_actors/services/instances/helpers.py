@@ -36,9 +36,10 @@ class InstanceHelpers:
         """Raise BadRequestError if there are as many as an instance, or its project, may have."""
         counts = self._working + left_behind
         in_project = sum(count for whose, count in counts.items() if whose[0] == project)
-        if in_project < HELPERS_MAX or not restricted(
-            config := project_guard.config_of(self._host.database(), project)
-        ):
+        if in_project < HELPERS_MAX:
+            return
+        config = project_guard.config_of(self._host.database(), project)
+        if not restricted(config):
             return
         if counts[project, name] >= HELPERS_MAX:
             raise BadRequestError(

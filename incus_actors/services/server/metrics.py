@@ -69,12 +69,12 @@ class MetricsService:
                 records = queries.all_of(snapshot, projects=projects, node_id=self._host.member_id())
                 pools = queries.volume_pools(snapshot, self._host.member_id())
             found = await self._measured(records, pools)
-            consensus = (self._host.consensus().status(), self._lanes())
+            consensus = (self._host.consensus().status(), self._lanes()) if with_consensus else None
             server = (own_age_s(), self._operations(), self._warnings())
             exposed = self._exposed(records)
 
             def written() -> bytes:
-                ours = consensus_families(*consensus) if with_consensus else []
+                ours = consensus_families(*consensus) if consensus else []
                 return exposition([*instance_families(found), *_server(*server), *exposed, *ours])
 
             return await asyncio.to_thread(written)

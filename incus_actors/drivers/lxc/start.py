@@ -7,6 +7,7 @@ watches what runs; must never leave nics or groups behind when a start fails.
 from __future__ import annotations
 
 import contextlib
+import stat
 from typing import Final
 
 from incus_actors.drivers import idmap
@@ -66,6 +67,7 @@ class Starter:
         as disks. Raises BadRequestError, DriverError."""
         self._forks.warm_up()
         await self.prepare(spec)
+        await on_pool(_check_mount_points, spec)
         await require_parents(spec)
         idmap.check_given(spec.idmap)
         await load_modules(spec.config.get("linux.kernel_modules", ""))
@@ -121,6 +123,17 @@ class Starter:
 def filter_field(spec: InstanceSpec) -> tuple[str, str]:
     """Return what the helper is to load beside the policy of the last start, for init and for each command. Raises OSError."""
     return "filter", seccomp.own_filter(seccomp_file(spec).read_text())
+
+
+def _check_mount_points(spec: InstanceSpec) -> None:
+    """Raise DriverError for what liblxc would open in the place of a directory: at a pipe it waits for ever."""
+    for name in ("dev", "proc", "sys"):
+        with contextlib.suppress(FileNotFoundError):
+            if not stat.S_ISDIR((spec.rootfs / name).lstat().st_mode):
+                raise DriverError(
+                    f'Failed to start instance "{spec.name}": its /{name} is not a directory',
+                    remedy=f'"incus file delete {spec.name}/{name}" makes room for one',
+                )
 
 
 def _remedy(spec: InstanceSpec) -> str:

@@ -65,8 +65,8 @@ def _in_words() -> Iterator[None]:
     except commands.CommandError as error:
         if error.code == _PARTIAL and (not error.stderr.strip() or "[sender] opendir" in error.stderr):
             raise DriverError(
-                "Some files of the source can't be read, such as those in more than 1,000 directories within each other",
-                remedy="remove them, or make a new copy instead of a refresh",
+                "Some files of the source can't be read: their directories are being moved, or are more than 1,000 within each other",
+                remedy="try again, or make a new copy instead of a refresh",
             ) from error
         if error.code != VANISHED:
             raise

@@ -62,6 +62,11 @@ def check_allowed(host: Host, record: InstanceRecord, caller: Caller | None = No
         raise BadRequestError(str(error)) from None
 
 
+def goes_when_stopped(record: InstanceRecord) -> bool:
+    """Return whether an instance is ephemeral, and not protected from deletion."""
+    return record.ephemeral and not is_true(record.expanded_config.get("security.protection.delete"))
+
+
 def check_deletable(host: Host, record: InstanceRecord) -> None:
     """Raise ApiError while an instance is being made, is protected, or runs."""
     if record.phase is Phase.CREATING:

@@ -308,7 +308,7 @@ class InstanceActor(Actor):
             )
             await self._stopped(record, message.caller, "instance-shutdown", message.keep_power, saved=clean.saved)
             if message.stateful and not clean.saved:
-                if message.keep_power or not record.ephemeral:  # else it is gone
+                if message.keep_power or not allowed.goes_when_stopped(record):
                     await drop_memory(self._host, self.context.system, record)
                 raise BadRequestError("The instance was stopped by force before its memory was saved")
         finally:
@@ -339,7 +339,7 @@ class InstanceActor(Actor):
         """Record the end of an instance; an ephemeral one goes away, unless it is to go on."""
         await self._host.guests.closed(self._id)
         await self._host.leases.ended(self._id)
-        if record.ephemeral and not (keep_power or saved or self._restarting):
+        if allowed.goes_when_stopped(record) and not (keep_power or saved or self._restarting):
             self._tell_all(action, record, caller)
             await self._remove(record)
             self._tell_all("instance-deleted", record, caller)

@@ -232,6 +232,13 @@ async def test_an_ephemeral_one_goes_away_when_it_stops(machine):
     assert machine.actions[-2:] == ["instance-shutdown", "instance-deleted"]
 
 
+async def test_an_ephemeral_one_stays_if_it_is_protected(machine):
+    await machine.create(start=True, ephemeral=True, config={"security.protection.delete": "true"})
+    await (await actor(machine)).ask(Stop(), deadline_s=5)
+    assert machine.config("c1")["volatile.last_state.power"] == "STOPPED"
+    assert machine.volume("c1").exists()
+
+
 async def test_protected_and_running_ones_are_not_deleted(machine):
     await machine.create(start=True, config={"security.protection.delete": "true"})
     ref = await actor(machine)

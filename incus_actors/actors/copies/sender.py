@@ -317,7 +317,7 @@ class CopySender:
             if batch:
                 batch.sort(key=lambda one: one[0].bytes)
                 begin = time.monotonic()
-                await self.send(member, batch)
+                await self.send(member, batch, shared=True)
                 self._took_s = 0.7 * self._took_s + 0.3 * (time.monotonic() - begin)
 
     def _alone(self, member: int, now_ms: int) -> int:
@@ -354,14 +354,19 @@ class CopySender:
                 kept.chain.failed(member, str(error), raw_ms())
 
     async def send(
-        self, member: int, together: Sequence[tuple[Kept, tuple[Part, ...]]], sending: Sending | None = None
+        self,
+        member: int,
+        together: Sequence[tuple[Kept, tuple[Part, ...]]],
+        sending: Sending | None = None,
+        *,
+        shared: bool = False,
     ) -> None:
-        """Send these, and take in what has become of them. `sending`: how, if not as they are."""
+        """Send these, and take in what has become of them. `sending`: how, if not as they are; `shared`: all small differences wait."""
         pool, wanted = together[0][0].pool, []
         generations = self._host.generations(pool)
         assert generations is not None
         sending = sending or Sending(pool, generations, member)
-        sending.shared = self._lanes.get((member, 0)) is asyncio.current_task()
+        sending.shared = shared
         for kept, parts in together:
             chain = kept.chain
             keep = chain.let_go(member)

@@ -74,7 +74,7 @@ async def test_who_changes_much_all_the_time_keeps_nobody_from_being_copied(monk
     """Two go alone at a time: a tenant with two instances that are written to without a pause was always first."""
     sender, sent = with_copies(1, 2, 3), list[str]()
 
-    async def send(_member: int, together: Any) -> None:
+    async def send(_member: int, together: Any, **_how: bool) -> None:
         sent.extend(kept.record.name for kept, _ in together)
 
     monkeypatch.setattr(sender, "send", send)
@@ -144,7 +144,7 @@ async def test_nobody_waits_for_who_has_nothing_to_say(monkeypatch: pytest.Monke
     """Root of an instance can hold a directory for ever, and so whoever looks through its files."""
     sender, sent, end = with_copies(1, 2, 3), list[str](), asyncio.Event()
 
-    async def send(_member: int, together: Any) -> None:
+    async def send(_member: int, together: Any, **_how: bool) -> None:
         for kept, parts in together:
             sent.append(kept.record.name)
             kept.chain.followers[2].sending = parts

@@ -24,17 +24,21 @@ _CONTROLS: Final = re.compile(r"[\x00-\x08\x0b-\x1f\x7f-\x9f]")
 
 
 def told_to(caller: Caller | None, text: str, directory: Path | None) -> str:
-    """Return an error for a caller, None: the daemon itself. Of a path in `directory`, the daemon's own, and in its other places only the last name
-    is left; the log has all."""
+    """Return an error for a caller, None: the daemon itself. The log has what is left out."""
     if caller is None or caller.unlimited:
         return text
+    shown = told_to_all(text, directory)
+    if shown != _CONTROLS.sub("?", text):
+        _log.info("%s is told less than: %s", caller.username[:12] or "a stranger", text)
+    return shown
+
+
+def told_to_all(text: str, directory: Path | None) -> str:
+    """Return an error for anybody: of a path in `directory`, the daemon's own, and in its other places only the last name is left."""
 
     def shortened(found: re.Match[str]) -> str:
         path = found[0]
         is_ours = f"{path}/".startswith(f"{directory}/") or (not path.startswith("/1.0/") and _OURS.search(path))
         return f".../{path.rstrip('/').rpartition('/')[2]}" if is_ours else path
 
-    shown = _PATH.sub(shortened, text)
-    if shown != text:
-        _log.info("%s is told less than: %s", caller.username[:12] or "a stranger", text)
-    return _CONTROLS.sub("?", shown)
+    return _CONTROLS.sub("?", _PATH.sub(shortened, text))

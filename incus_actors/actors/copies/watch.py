@@ -26,6 +26,7 @@ from incus_actors.domain.leases.settings import ARMED
 from incus_actors.domain.members import MemberState
 from incus_actors.drivers.base import RunStatus
 from incus_actors.errors import ApiError
+from incus_actors.model.host_paths import told_to_all
 from incus_actors.state.queries import cluster, leases, plans
 from incus_actors.state.queries.instances import InstanceRecord
 from incus_actors.state.queries.warnings import open_texts
@@ -101,7 +102,10 @@ class ProtectionWatch:
         said.take(me, self.said())
         voters = min(len(found) for found in status.configuration.voter_sets())
         return {
-            one: columns(view, voters, said.troubles.get(record.node_id, {}))
+            one: {
+                key: told_to_all(text, self._host.directory)
+                for key, text in columns(view, voters, said.troubles.get(record.node_id, {})).items()
+            }
             for one, (record, view) in rows.told(said).items()
         }
 

@@ -106,6 +106,9 @@ async def test_a_copy_follows_begins_elsewhere_and_is_followed_by_the_old_one(tm
         assert shown["c1"].expanded_config[STATE] == f"protected: {machine_of[second].server.identity.location}"
         assert shown["tied"].expanded_config[STATE].startswith("unprotected: Device")
         assert STATE not in shown["c1"].config
+        with pytest.MonkeyPatch.context() as patch:  # tenants read it, whichever driver has said it
+            patch.setattr(watch, "columns", lambda *_: {STATE: f"behind: {content(owner)} is too long"})
+            assert leader.host.protection()[1] == {STATE: "behind: .../content is too long"}
         content(owner).write_text("new")
         await until(lambda: follows(second))
         sent = owner.storage.generations.sent

@@ -21,6 +21,7 @@ from incus_actors.drivers.images import metadata as files
 from incus_actors.drivers.storage.pool_threads import on_pool
 from incus_actors.errors import BadRequestError, MemberError
 from incus_actors.model.caller import Caller
+from incus_actors.model.instances import Int64
 from incus_actors.services.instances.instances import InstanceService
 from incus_actors.services.urls import url_of
 
@@ -40,8 +41,8 @@ class Metadata(msgspec.Struct, kw_only=True):
     """metadata.yaml. Times in seconds since the epoch."""
 
     architecture: str = ""
-    creation_date: int = 0
-    expiry_date: int = 0
+    creation_date: Int64 = 0
+    expiry_date: Int64 = 0
     properties: dict[str, str] = {}
     templates: dict[str, Template] = {}
 
@@ -50,8 +51,8 @@ class MetadataPatch(msgspec.Struct, kw_only=True):
     """What is absent stays; properties and templates are merged by name."""
 
     architecture: str | None = None
-    creation_date: int | None = None
-    expiry_date: int | None = None
+    creation_date: Int64 | None = None
+    expiry_date: Int64 | None = None
     properties: dict[str, str] = {}
     templates: dict[str, Template] = {}
 

@@ -56,6 +56,8 @@ async def test_metadata_is_shown_and_changed(api):
     template = {"when": ["start"], "template": "x.tpl"}
     new = {"architecture": "x86_64", "templates": {"/etc/x": template}}
     assert (await api("PUT", f"{URL}/metadata", new, headers={"If-Match": "old"}))[0] == 412
+    for method in ("PUT", "PATCH"):  # no client could read it again
+        assert (await api(method, f"{URL}/metadata", {"creation_date": 2**70}))[0] == 400
     many = {"properties": {str(number): "" for number in range(5000)}}
     assert await api("PUT", f"{URL}/metadata", many) == (400, "The metadata has too many parts")
     assert await api("PUT", f"{URL}/metadata", new) == (200, {})

@@ -9,7 +9,7 @@ from pathlib import Path
 from incus_actors.testing.lab.cluster import wait_for
 from incus_actors.testing.lab.processes import LabMember
 
-OWN_MAX = 558  #: each costs about 25 KiB and a third of a millisecond of the start
+OWN_MAX = 559  #: each costs about 25 KiB and a third of a millisecond of the start
 OF_SOME_MACHINES = ("drivers.storage.zfs", "drivers.storage.lvm")  #: imported where their tools are installed
 #: Each stands for much that it imports in turn
 OF_A_TAKEOVER = {

@@ -8,13 +8,18 @@ another thread.
 from __future__ import annotations
 
 import sqlite3
-from collections.abc import Iterator, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
+from functools import wraps
 from pathlib import Path
-from typing import Any
+from typing import Any, Concatenate, ParamSpec, TypeVar
 
 from incus_actors.errors import UnavailableError
 from incus_actors.model.transaction import Value
+from incus_actors.state.reader import Reader
+
+P = ParamSpec("P")
+T = TypeVar("T")
 
 
 class Snapshot:
@@ -60,6 +65,10 @@ class Snapshot:
         """Return the first column of the first row, or None."""
         row = self.one(sql, params)
         return None if row is None else row[0]
+
+    def end(self) -> None:
+        """End the transaction, unless an error has."""
+        self._connection.commit()
 
     def close(self) -> None:
         """Release the file; done by Database."""
@@ -139,13 +148,18 @@ class Database:
 
     @contextmanager
     def held(self) -> Iterator[None]:
-        """Have all reads see one moment, whoever makes them. The block must await nothing."""
-        with self.snapshot() as moment:
-            before, self._held = self._held, moment
-            try:
-                yield
-            finally:
-                self._held = before
+        """Have all reads see the moment of the first, whoever makes them. The block must await nothing."""
+        if self._held is not None:
+            yield
+            return
+        moment = self._open()
+        moment.query("BEGIN")
+        self._held = moment
+        try:
+            yield
+        finally:
+            self._held = None
+            moment.end()
 
     def switch(self, path: Path | None) -> None:
         """Read another generation from now on; snapshots that are open keep the old one. None: nothing yet."""
@@ -162,3 +176,17 @@ class Database:
             connection.close()
         self._idle.clear()
         self._path = None
+
+
+def atomic(read: Callable[Concatenate[Reader, P], T]) -> Callable[Concatenate[Reader, P], T]:
+    """Have all queries of a function see one moment of a Database. Entries are applied by another thread: without this an object that
+    goes between two of them is read without its configuration. Not for generators."""
+
+    @wraps(read)
+    def at_one_moment(db: Reader, /, *args: P.args, **kwargs: P.kwargs) -> T:
+        if not isinstance(db, Database):
+            return read(db, *args, **kwargs)
+        with db.held():
+            return read(db, *args, **kwargs)
+
+    return at_one_moment

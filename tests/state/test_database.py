@@ -146,3 +146,13 @@ def test_a_guard_and_all_that_is_read_with_it_are_of_one_moment(path: Path) -> N
         database.query("nonsense")
     assert database.scalar("SELECT a FROM t") == 2
     database.close()
+
+
+def test_a_moment_that_is_held_ends_with_an_error_too_and_knows_new_tables(path: Path) -> None:
+    database = Database(path)
+    with pytest.raises(sqlite3.Error), database.held():
+        database.query(f"SELECT {database.scalar('SELECT a FROM t')} FROM u")
+    write(path, "CREATE TABLE u (a)")
+    with database.held():
+        assert has_table(database, "u")
+    database.close()

@@ -37,6 +37,7 @@ from incus_actors.drivers.networks.dnsmasq import Lease
 from incus_actors.errors import ApiError, BadRequestError, UnavailableError
 from incus_actors.model.phases import Phase
 from incus_actors.model.transaction import Guard, Transaction
+from incus_actors.state.queries import devices as device_queries
 from incus_actors.state.queries import instances as queries
 from incus_actors.state.queries import networks as network_queries
 from incus_actors.state.queries import projects
@@ -137,7 +138,7 @@ async def check_start(host: Host, record: InstanceRecord) -> None:
     if own := {devices[name]["hwaddr"] for name in stages if "hwaddr" in devices[name]}:
         twins = (
             queries.by_id(host.database(), one)
-            for one in queries.having_hwaddr(host.database(), own)
+            for one in device_queries.having_hwaddr(host.database(), own)
             if one != record.id
         )
         here = (one for one in twins if one is not None and one.node_id == record.node_id)
@@ -252,9 +253,9 @@ async def _check_conflicts(
         except UnavailableError as error:
             _log.info("instance %s: addresses given out elsewhere may be unknown: %s", record.name, error)
     with host.database().snapshot() as snapshot:
-        used = queries.static_addresses(snapshot) if wanted else []
+        used = device_queries.static_addresses(snapshot) if wanted else []
         having = {instance_id for instance_id, address in used if nic_conflicts.canonical(address) in wanted}
-        having |= {*queries.having_hwaddr(snapshot, wanted)} if wanted else set()
+        having |= {*device_queries.having_hwaddr(snapshot, wanted)} if wanted else set()
         found = [queries.by_id(snapshot, instance_id) for instance_id in sorted(having - {record.id})]
         rows = network_queries.networks(snapshot)
         spellings = sorted({*wanted, *(address for _, address in used if nic_conflicts.canonical(address) in wanted)})

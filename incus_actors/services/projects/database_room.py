@@ -10,6 +10,7 @@ from __future__ import annotations
 from typing import Final
 
 from incus_actors.errors import MemberError
+from incus_actors.state.database import atomic
 from incus_actors.state.queries import projects as queries
 from incus_actors.state.reader import Reader
 
@@ -17,6 +18,7 @@ KEY: Final = "user.actors.database"  #: of a project, for administrators to chan
 DEFAULT: Final = "32MiB"  #: some 2,500 instances, or 8,000 snapshots
 
 
+@atomic
 def check_database_room(database: Reader, project: str, *, changes: bool = False) -> None:
     """Raise MemberError if a restricted project has as much as it may. `changes`: what is there already may still become other things
     until users have written twice as much, so that who is at the limit can make them smaller."""

@@ -15,29 +15,33 @@ from msgspec.structs import replace
 from incus_actors import lazy
 from incus_actors.domain import project_limits as limits
 from incus_actors.domain import project_rules as rules
-from incus_actors.domain.instance_config import DISK_SIZE, HELD, SAVED
+from incus_actors.domain.instance_config import DISK_SIZE, SAVED
 from incus_actors.domain.instances import ProfileLayer, check_state_kept, expand_config, expand_devices
-from incus_actors.domain.leases.leases import MODE
 from incus_actors.domain.project_rules import Subject
 from incus_actors.errors import BadRequestError, MemberError
 from incus_actors.model.config_values import parse_size
 from incus_actors.model.transaction import NOTHING, Transaction, joined
+from incus_actors.services.projects.subjects import (
+    as_counted,
+    besides,
+    instances_of,
+    stored,
+    subject_of,
+    volumes_of,
+    with_held,
+)
+from incus_actors.state.database import atomic
 from incus_actors.state.queries import devices as device_queries
 from incus_actors.state.queries import disk_sizes as size_queries
-from incus_actors.state.queries import images as image_queries
-from incus_actors.state.queries import instance_snapshots as snapshot_queries
 from incus_actors.state.queries import instances as queries
-from incus_actors.state.queries import plans as plan_queries
 from incus_actors.state.queries import profiles as profile_queries
 from incus_actors.state.queries import projects as project_queries
-from incus_actors.state.queries import storage as storage_queries
-from incus_actors.state.queries import volumes as volume_queries
 from incus_actors.state.queries.instances import InstanceRecord
 from incus_actors.state.reader import Reader
 from incus_actors.state.transactions import limits as transactions
 
 with lazy.imports():
-    from incus_actors.actors.instances import allowed, snapshot_plans
+    from incus_actors.actors.instances import allowed
 
 Config = Mapping[str, str]
 Devices = Mapping[str, Mapping[str, str]]
@@ -88,47 +92,14 @@ def _project(db: Reader, name: str) -> _Project:
     return _Project(row.id, name, row.config, taken, transactions.counter(owner, transactions.PROFILES))
 
 
-def _subject(record: InstanceRecord) -> Subject:
-    return Subject(record.name, record.type, record.expanded_config, record.expanded_devices)
-
-
-def _instances(db: Reader, project: str) -> dict[str, Subject]:
-    """Return the instances of a project; those that go back to a snapshot know what they become."""
-    records = queries.all_of(db, projects=[project])
-    returning = {one.subject_id: one.details for one in plan_queries.plans(db) if one.kind == snapshot_plans.RESTORE}
-    found = {record.name: _subject(record) for record in records}
-    for name, size in size_queries.left(db, project).items():
-        if name in found:
-            found[name] = limits.with_disk(found[name], size)
-    for record in records:
-        snapshots = snapshot_queries.snapshots(db, [record.id]) if record.id in returning else {}
-        for row in snapshots.get(record.id, []):
-            if row.name == returning[record.id].get(snapshot_plans.NAME):
-                config, devices = expand_config(record.layers, row.config), expand_devices(record.layers, row.devices)
-                size = returning[record.id].get(snapshot_plans.SIZE, "0")
-                becomes = limits.with_disk(Subject(record.name, record.type, config, devices), size)
-                found[record.name] = replace(found[record.name], becomes=becomes)
-    return {one.name: one for one in _with_held(db, project, found.values())}
-
-
-def _with_held(db: Reader, project: str, instances: Iterable[Subject]) -> list[Subject]:
-    """Return them with the memory and processors that they can still use: a limit that is lowered is not always obeyed."""
-    found = {one.name: one for one in instances}
-    for key, hidden in HELD.items():
-        for name, held in size_queries.left(db, project, hidden).items():
-            one = found.get(name)
-            if one is not None and key in one.config and limits.larger(key, one.config[key], held) != one.config[key]:
-                found[name] = replace(one, config={**one.config, key: held})
-    return list(found.values())
-
-
+@atomic
 def resized(db: Reader, profile_id: int, layer: ProfileLayer) -> dict[int, str]:
     """Return the sizes of root disks that another version of a profile gives other ones, by instance."""
     users = set(queries.using_profile(db, profile_id))
     found = {}
     for record in queries.all_of(db, projects={project for project, _ in users}) if users else ():
         if (record.project, record.name) in users:
-            before, after = rules.disk_of(_subject(record))[1], rules.disk_of(_with_layer(record, layer))[1]
+            before, after = rules.disk_of(subject_of(record))[1], rules.disk_of(_with_layer(record, layer))[1]
             if before != after:
                 found[record.id] = largest_disk(db, record)
     return found
@@ -137,34 +108,18 @@ def resized(db: Reader, profile_id: int, layer: ProfileLayer) -> dict[int, str]:
 def largest_disk(db: Reader, record: InstanceRecord) -> str:
     """Return the size that the root disk of an instance has at most, "0" for none. A note of a smaller one may be out of date: a rebuild or a
     restore gives it the size that is configured."""
-    size = rules.disk_of(_subject(record))[1] or "0"
+    size = rules.disk_of(subject_of(record))[1] or "0"
     noted = queries.volatile(db, record.id).get(DISK_SIZE, size)
     return "0" if "0" in (size, noted) else limits.larger("limits.disk", size, noted)
 
 
-def _volumes(db: Reader, project_id: int) -> dict[int, Subject]:
-    """Return the custom volumes that belong to a project itself, by id."""
-    found = volume_queries.volumes(db, project_ids=[project_id], type_="custom", whole=False)
-    return {row.id: rules.volume_subject(row.name, row.pool, row.config.get("size", "")) for row in found}
-
-
-def _besides(db: Reader, project_id: int, without: int = 0) -> list[Subject]:
-    """Return the images that belong to a project itself, all as one, and the remains of its deleted volumes."""
-    size = image_queries.bytes_of(db, project_id, without=without)
-    remains = [limits.remains_subject(*in_pool) for in_pool in size_queries.remaining(db, project_id).items()]
-    return [rules.images_subject(size), *remains] if size else remains
-
-
-def _stored(db: Reader, project_id: int, without_image: int = 0) -> list[Subject]:
-    """Return what takes space in a project besides its instances."""
-    return [*_volumes(db, project_id).values(), *_besides(db, project_id, without_image)]
-
-
+@atomic
 def counted(db: Reader, project: project_queries.ProjectRow) -> list[Subject]:
     """Return all that a project has as its limits count it."""
-    return _as_counted(db, [*_instances(db, project.name).values(), *_stored(db, project.id)])
+    return as_counted(db, [*instances_of(db, project.name).values(), *stored(db, project.id)])
 
 
+@atomic
 def disk_left(db: Reader, project: str) -> int | None:
     """Return how many bytes of its `limits.disk` a project doesn't use, None if it has no such limit."""
     row = project_queries.project(db, project)
@@ -181,20 +136,10 @@ def _take(
 ) -> Transaction:
     """Return what the transaction must have with it that makes `new` of `old` beside the `rest`. Raises MemberError if that is too
     much."""
-    after, before, others = (_as_counted(db, subjects) for subjects in (new, old, rest))
+    after, before, others = (as_counted(db, subjects) for subjects in (new, old, rest))
     limits.check_aggregates(project.name, project.config, [*after, *others])
     found = limits.growth(project.name, project.config, after, before, others)
     return transactions.take(project.id, found, project.taken)
-
-
-def _as_counted(db: Reader, subjects: Iterable[Subject]) -> list[Subject]:
-    shared = storage_queries.shared_pools(db)
-    return [_without_copies(one) if rules.disk_of(one)[0] in shared else one for one in subjects]
-
-
-def _without_copies(subject: Subject) -> Subject:
-    """Return an instance whose disk all members share: it needs no copies, whatever it asks for."""
-    return replace(subject, config={key: value for key, value in subject.config.items() if key != MODE})
 
 
 def _take_for_instances(
@@ -204,10 +149,10 @@ def _take_for_instances(
     if not limits.has_limits(project.config):
         return NOTHING
     rest = [one for name, one in instances.items() if name not in old]
-    rest += _stored(db, project.id)
+    rest += stored(db, project.id)
     before = [instances[name] for name in old if name in instances]
     return joined(
-        _take(db, project, _with_held(db, project.name, new), before, rest),
+        _take(db, project, with_held(db, project.name, new), before, rest),
         transactions.changed(transactions.counter(project.id, transactions.INSTANCES)),
         transactions.unchanged(project.profiles, project.taken),
     )
@@ -227,6 +172,7 @@ def check_snapshots(db: Reader, project: str, snapshots: Iterable[tuple[str, Ite
             rules.check_size(project, Subject(name, "snapshot", {}, {}), sum(map(rules.config_bytes, configs)))
 
 
+@atomic
 def check_volume(
     db: Reader, project: str, new: Subject, *, changed: int | None = None, instead_of: int | None = None
 ) -> Transaction:
@@ -235,15 +181,16 @@ def check_volume(
     its = _project(db, project)
     if not limits.has_limits(its.config):
         return NOTHING
-    volumes, instances = _volumes(db, its.id), _instances(db, project)
+    volumes, instances = volumes_of(db, its.id), instances_of(db, project)
     old = [volumes.pop(one) for one in (changed, instead_of) if one in volumes]
     try:
-        return _take(db, its, [new], old, [*instances.values(), *volumes.values(), *_besides(db, its.id)])
+        return _take(db, its, [new], old, [*instances.values(), *volumes.values(), *besides(db, its.id)])
     except MemberError as error:
         what = "creation" if changed is None else "update"
         raise MemberError(f"Failed checking if volume {what} allowed: {error}") from None
 
 
+@atomic
 def check_image(db: Reader, project: str, size_bytes: int, instead_of: int = 0) -> Transaction:
     """Return what must be in the transaction that makes a new image for a project (`instead_of` another, by id). Raises MemberError
     unless the project that owns it has room for it."""
@@ -251,13 +198,14 @@ def check_image(db: Reader, project: str, size_bytes: int, instead_of: int = 0) 
     if owner is None or not owner.config.get("limits.disk"):
         return NOTHING
     its = replace(_project(db, owner.name), config={"limits.disk": owner.config["limits.disk"]})
-    rest = [*_instances(db, its.name).values(), *_stored(db, its.id, instead_of)]
+    rest = [*instances_of(db, its.name).values(), *stored(db, its.id, instead_of)]
     try:
         return _take(db, its, [rules.images_subject(size_bytes)], [], rest)
     except MemberError as error:
         raise MemberError(f"Failed checking if image creation allowed: {error}") from None
 
 
+@atomic
 def check_creation(db: Reader, project: str, new: Subject, given: Config) -> Transaction:
     """Return what must be in the transaction that makes `new`. Raises MemberError (500 with Incus' texts) unless the project has room
     for it and allows what it is.
@@ -267,7 +215,7 @@ def check_creation(db: Reader, project: str, new: Subject, given: Config) -> Tra
     its = _project(db, project)
     if not its.matters:
         return NOTHING
-    present = _instances(db, project) if limits.has_limits(its.config) else {}
+    present = instances_of(db, project) if limits.has_limits(its.config) else {}
     present.pop(new.name, None)
     limits.check_room(project, its.config, present.values(), new.type)
     rules.check_given(project, its.config, new, given)
@@ -295,6 +243,7 @@ def _take_devices(db: Reader, project: _Project, new: Sequence[Subject]) -> Tran
     return transactions.devices_at_most(project.id, sum(there.values()) + left)
 
 
+@atomic
 def check_updates(db: Reader, name: str, changes: Sequence[tuple[InstanceRecord, Config, Devices]]) -> Transaction:
     """Return what must be in the transaction that changes all these instances (expanded) together. Raises MemberError unless the
     project has room for that."""
@@ -305,6 +254,7 @@ def check_updates(db: Reader, name: str, changes: Sequence[tuple[InstanceRecord,
     return _check_changed(db, "instance", project, changed)
 
 
+@atomic
 def check_update(db: Reader, record: InstanceRecord, config: Config, devices: Devices) -> Transaction:
     """Return what must be in the transaction that makes an instance this (expanded). Raises MemberError unless the project allows it."""
     project = _project(db, record.project)
@@ -317,6 +267,7 @@ def check_update(db: Reader, record: InstanceRecord, config: Config, devices: De
     return _check_changed(db, "instance", project, [changed])
 
 
+@atomic
 def root_kept(db: Reader, project: str, *, profile: bool = False) -> Transaction:
     """Return what must be in the transaction that gives an instance, or a `profile`, other devices: root disks were checked for this moment."""
     owner = project_queries.owner_id(db, project, "profiles")
@@ -324,10 +275,11 @@ def root_kept(db: Reader, project: str, *, profile: bool = False) -> Transaction
     return transactions.roots(owner, key, project_queries.taken(db, owner))
 
 
+@atomic
 def check_moved_disk(db: Reader, record: InstanceRecord, project: str, new: Subject) -> None:
     """Raise BadRequestError if an instance would count for less than its root disk is, in the `project` and pool that it moves to: that
     arrives as large as it is."""
-    (pool, size), (old_pool, had) = rules.disk_of(new), rules.disk_of(_subject(record))
+    (pool, size), (old_pool, had) = rules.disk_of(new), rules.disk_of(subject_of(record))
     if (project, pool, size) == (record.project, old_pool, had) or not size:
         return
     had = largest_disk(db, record)
@@ -338,6 +290,7 @@ def check_moved_disk(db: Reader, record: InstanceRecord, project: str, new: Subj
         )
 
 
+@atomic
 def check_profile(db: Reader, owner: str, profile_id: int, layer: ProfileLayer) -> Transaction:
     """Return what must be in the transaction that makes a profile this. Raises MemberError unless every project allows its instances
     what that makes of them, BadRequestError if one would lose room for its saved state."""
@@ -369,7 +322,7 @@ def _check_changed(db: Reader, what: str, project: _Project, changed: Sequence[S
             allowed.check_subject(project.name, project.config, subject)
         if not changed or not limits.has_limits(project.config):
             return devices
-        names, present = [subject.name for subject in changed], _instances(db, project.name)
+        names, present = [subject.name for subject in changed], instances_of(db, project.name)
         room = _take_for_instances(db, project, changed, names, present)
         # Disks follow a profile afterwards, if they can: what they have not given back yet pays for no copies, and no "size.state"
         before = [present[name] for name in names if name in present]
@@ -419,12 +372,13 @@ def _check_sizes(
         raise MemberError(f"Failed checking if profile update allowed: {error}") from None
 
 
+@atomic
 def check_project(db: Reader, name: str, old: Config, new: Config) -> None:
     """Raise MemberError if what is in the project does not fit its new configuration."""
     if not (rules.restricted(new) or limits.has_limits(new)):
         return
-    row, present = project_queries.project(db, name), list(_instances(db, name).values())
-    others = [] if row is None else _stored(db, row.id)
+    row, present = project_queries.project(db, name), list(instances_of(db, name).values())
+    others = [] if row is None else stored(db, row.id)
     limits.check_new_limits(name, old, new, [*present, *others])
     keys = sorted(
         key for key in old.keys() | new.keys() if key.startswith("restricted") and old.get(key) != new.get(key)
@@ -434,7 +388,7 @@ def check_project(db: Reader, name: str, old: Config, new: Config) -> None:
     if not keys:
         return
     whole = queries.by_ids(db, [] if row is None else project_queries.with_kernel_limits(db, row.id))
-    for subject in [*present, *map(_subject, whole.values()), *_profiles(db, name)]:
+    for subject in [*present, *map(subject_of, whole.values()), *_profiles(db, name)]:
         try:
             allowed.check_subject(name, new, subject)
         except MemberError as error:

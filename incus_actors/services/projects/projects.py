@@ -41,7 +41,7 @@ from incus_actors.state.queries import instances as instance_queries
 from incus_actors.state.queries import projects as queries
 from incus_actors.state.queries.projects import ProjectEntity, ProjectRow
 from incus_actors.state.queries.storage import pool as find_pool
-from incus_actors.state.reader import Reader
+from incus_actors.state.reader import LiveReader
 from incus_actors.state.transactions import projects as transactions
 
 _NEW_FEATURES = ("features.images", "features.profiles", "features.storage.buckets", "features.storage.volumes")
@@ -54,7 +54,7 @@ class ProjectService:
     """Give it the Database; every call reads the latest state. `contents` removes what a project has."""
 
     def __init__(
-        self, *, consensus: Consensus, database: Reader, lifecycle: Lifecycle, contents: ProjectContents
+        self, *, consensus: Consensus, database: LiveReader, lifecycle: Lifecycle, contents: ProjectContents
     ) -> None:
         self._contents = contents
         self._lifecycle = lifecycle
@@ -80,9 +80,9 @@ class ProjectService:
         """Return limits and usage. Raises ForbiddenError, NotFoundError."""
         _check_caller(caller, name)
         row = self._row(name, "Fetch project database object: Project not found")
-        records = instance_queries.all_of(self._database, projects=[name])
-        kinds = [record.type for record in records]
-        counted = project_guard.counted(self._database, row)
+        with self._database.held():
+            kinds = [record.type for record in instance_queries.all_of(self._database, projects=[name])]
+            counted = project_guard.counted(self._database, row)
         networks = sum(entity.kind == "network" for entity in queries.entities(self._database, name))
         usage = {
             "containers": kinds.count("container"),

@@ -7,10 +7,12 @@ from __future__ import annotations
 
 from incus_actors.domain import project_limits
 from incus_actors.services.projects.guard import counted
+from incus_actors.state.database import atomic
 from incus_actors.state.queries import disk_sizes, projects
 from incus_actors.state.reader import Reader
 
 
+@atomic
 def check_remains(db: Reader, project: str) -> None:
     """Raise MemberError if a project has remains, and with them more than it may."""
     row = projects.project(db, project)

@@ -9,6 +9,7 @@ import msgspec
 
 from incus_actors.domain.networks.acls import Acl
 from incus_actors.model.resources import NetworkAclRule
+from incus_actors.state.database import atomic
 from incus_actors.state.reader import Reader, has_table
 
 
@@ -27,6 +28,7 @@ def there(db: Reader) -> bool:
     return has_table(db, "networks_acls")
 
 
+@atomic
 def acls(db: Reader) -> list[AclRow]:
     """Return all, in order of name. Raises ValueError for what can't be read."""
     if not there(db):

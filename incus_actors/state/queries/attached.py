@@ -18,6 +18,7 @@ from incus_actors.errors import ConflictError
 from incus_actors.model.config_values import is_true
 from incus_actors.model.features import ATTACHED_VOLUMES_FOLLOW
 from incus_actors.model.instances import Devices
+from incus_actors.state.database import atomic
 from incus_actors.state.queries import plans, projects, storage
 from incus_actors.state.queries import volumes as queries
 from incus_actors.state.queries.instances import InstanceRecord, by_id, volume_pools
@@ -67,6 +68,7 @@ NOTHING: Final = Attached()
 _CARRIED: Final = "carried"
 
 
+@atomic
 def going(db: Reader, instance_id: int, target: int) -> tuple[int, ...]:
     """Return the ids of the volumes that go to a member together with an instance. Raises ConflictError if they can't."""
     any_there = (

@@ -11,6 +11,7 @@ from typing import Any
 from msgspec import Struct
 
 from incus_actors.model.instances import ZERO_TIME
+from incus_actors.state.database import atomic
 from incus_actors.state.reader import Reader, grouped, json_object, moment
 
 TYPES = {1: "client", 2: "server", 3: "metrics"}
@@ -57,6 +58,7 @@ def open_to_limited(db: Reader, project: str) -> bool:
     return found is not None
 
 
+@atomic
 def certificates(db: Reader, fingerprint_prefix: str = "") -> list[CertificateRow]:
     """Return the certificates whose fingerprint begins so, in order of id."""
     projects = grouped(
@@ -106,6 +108,7 @@ _TOKENS = (
 )
 
 
+@atomic
 def tokens(db: Reader, kind: str | None = None) -> list[TokenRow]:
     """Return the tokens of one kind ("join", "certificate") or all, oldest first."""
     if kind is None:

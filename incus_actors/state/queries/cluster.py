@@ -12,6 +12,7 @@ from msgspec import Struct
 
 from incus_actors.domain.members import ROLE_NAMES, MemberFacts, expiry_seconds
 from incus_actors.model.instances import ZERO_TIME
+from incus_actors.state.database import atomic
 from incus_actors.state.reader import Reader, grouped, has_table, json_object, moment
 
 _MEMBERS = (
@@ -59,6 +60,7 @@ def has_instances(db: Reader) -> bool:
     return db.scalar("SELECT 1 FROM instances") is not None
 
 
+@atomic
 def members(db: Reader, *, pending: bool = False) -> list[MemberFacts]:
     """Return all members in order of id; those that are still joining only if `pending`."""
     where = "" if pending else " WHERE n.state <> 1"

@@ -11,6 +11,7 @@ from contextlib import suppress
 from msgspec import Struct
 
 from incus_actors.domain.instance_config import DISK_SIZE
+from incus_actors.state.database import atomic
 from incus_actors.state.reader import Reader
 
 
@@ -62,6 +63,7 @@ def remains(db: Reader, project_id: int | None = None) -> list[Remnant]:
     return found
 
 
+@atomic
 def remaining(db: Reader, project_id: int) -> Counter[str]:
     """Return the bytes of a project's remains by the names of pools; not those on members that have left."""
     sizes = Counter[str]()

@@ -8,6 +8,7 @@ from __future__ import annotations
 import msgspec
 
 from incus_actors.model.resources import NetworkForwardPort
+from incus_actors.state.database import atomic
 from incus_actors.state.reader import Reader, has_table
 
 
@@ -27,6 +28,7 @@ def there(db: Reader) -> bool:
     return has_table(db, "networks_forwards")
 
 
+@atomic
 def forwards(db: Reader, network_id: int, node_id: int | None = None) -> list[ForwardRow]:
     """Return the forwards of a network, on one member or on all. Raises ValueError for what can't be read."""
     if not there(db):

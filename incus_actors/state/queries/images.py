@@ -15,6 +15,7 @@ from incus_actors.model.architectures import name_of
 from incus_actors.model.images import Image, ImageAlias, ImageAliasName, ImageUpdateSource
 from incus_actors.model.instances import ZERO_TIME
 from incus_actors.model.transaction import Value
+from incus_actors.state.database import atomic
 from incus_actors.state.queries.projects import owner_id
 from incus_actors.state.reader import Reader, grouped, moment
 from incus_actors.state.transactions.images import LIMITED, NAMED_BY
@@ -33,6 +34,7 @@ class ImageRecord(Struct, frozen=True):
     is_source_confined: bool | None = None
 
 
+@atomic
 def find(db: Reader, project: str, fingerprint: str) -> ImageRecord | None:
     """Return the image whose fingerprint begins with `fingerprint`, or None.
 
@@ -51,6 +53,7 @@ def find(db: Reader, project: str, fingerprint: str) -> ImageRecord | None:
     return records[0] if records else None
 
 
+@atomic
 def all_of(db: Reader, project: str | None) -> list[ImageRecord]:
     """Return the images that a project uses (None: of all projects), newest last."""
     if project is None:
@@ -58,6 +61,7 @@ def all_of(db: Reader, project: str | None) -> list[ImageRecord]:
     return _load(db, "i.project_id = ?", (owner_id(db, project, "images"),))
 
 
+@atomic
 def own_of(db: Reader, project: str) -> list[ImageRecord]:
     """Return the images that a project uses, newest last, but for cached ones, whose properties others' servers have made up."""
     return _load(db, "i.project_id = ? AND NOT i.cached", (owner_id(db, project, "images"),))
@@ -74,6 +78,7 @@ def kept_up(db: Reader) -> list[ImageRecord]:
     return _load(db, "(i.cached OR i.auto_update)", (), whole=False)
 
 
+@atomic
 def _load(db: Reader, where: str, params: tuple[Value, ...], *, whole: bool = True) -> list[ImageRecord]:
     rows = db.query(
         "SELECT i.*, p.name AS project FROM images i JOIN projects p ON p.id = i.project_id"
@@ -158,11 +163,13 @@ class AliasRecord(Struct, frozen=True):
     public: bool  #: whether its image is
 
 
+@atomic
 def aliases(db: Reader, project: str) -> list[AliasRecord]:
     """Return the aliases that a project uses, by name."""
     return _aliases(db, "a.project_id = ?", (owner_id(db, project, "images"),))
 
 
+@atomic
 def alias(db: Reader, project: str, name: str) -> AliasRecord | None:
     """Return one alias, or None."""
     found = _aliases(db, "a.project_id = ? AND a.name = ?", (owner_id(db, project, "images"), name))
@@ -227,6 +234,7 @@ def bytes_of(db: Reader, project_id: int, *, without: int = 0) -> int:
     return int(db.query(sql, (project_id, without))[0][0])
 
 
+@atomic
 def brought_by(db: Reader, project: str) -> list[str]:
     """Return the fingerprints of the images that a project can have brought, the one that was used last first: its own, or the cached
     ones among those that it shares."""
@@ -247,6 +255,7 @@ def fingerprints_on(db: Reader, node_id: int) -> frozenset[str]:
     return frozenset(row[0] for row in rows)
 
 
+@atomic
 def cached_from(db: Reader, project: str, server: str, alias: str) -> ImageRecord | None:
     """Return the newest image of a project that came from that name of a server, or None."""
     where = "i.project_id = ? AND i.id IN (SELECT image_id FROM images_source WHERE server = ? AND alias = ?)"
@@ -254,6 +263,7 @@ def cached_from(db: Reader, project: str, server: str, alias: str) -> ImageRecor
     return found[-1] if found else None
 
 
+@atomic
 def setting(db: Reader, project: str, key: str) -> str:
     """Return an `images.*` key: the project's own value, else the server's, else its default."""
     own = db.scalar(

@@ -14,6 +14,7 @@ from incus_actors.domain.instances import DEVICE_NAMES
 from incus_actors.model.instances import ZERO_TIME
 from incus_actors.model.phases import Phase
 from incus_actors.model.transaction import Value
+from incus_actors.state.database import atomic
 from incus_actors.state.queries import plans
 from incus_actors.state.queries.portions import portions as together
 from incus_actors.state.reader import Reader, moment
@@ -55,6 +56,7 @@ def by_ids(db: Reader, snapshot_ids: Collection[int]) -> dict[int, list[Instance
     return _load(db, f"s.id IN ({', '.join('?' * len(snapshot_ids))})", tuple(sorted(snapshot_ids)))
 
 
+@atomic
 def names_of(db: Reader, project_id: int, instance: str) -> frozenset[str]:
     """Return the names of the snapshots of an instance that nothing is done to."""
     found = db.scalar("SELECT id FROM instances WHERE project_id = ? AND name = ?", (project_id, instance))
@@ -81,6 +83,7 @@ def by_id(db: Reader, snapshot_id: int) -> InstanceSnapshotRow | None:
     return next((row for rows in _load(db, "s.id = ?", (snapshot_id,)).values() for row in rows), None)
 
 
+@atomic
 def _load(
     db: Reader, where: str, params: tuple[Value, ...], *, whole: bool = True
 ) -> dict[int, list[InstanceSnapshotRow]]:

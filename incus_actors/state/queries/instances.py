@@ -23,6 +23,7 @@ from incus_actors.errors import NotFoundError
 from incus_actors.model.architectures import name_of
 from incus_actors.model.phases import Phase
 from incus_actors.model.transaction import Value
+from incus_actors.state.database import atomic
 from incus_actors.state.queries import plans
 from incus_actors.state.queries.portions import (
     ITS_OWN_BUSINESS,
@@ -98,6 +99,7 @@ def missing(db: Reader, project: str, name: str) -> NotFoundError:
     return NotFoundError(f"{wanted}Instance not found")
 
 
+@atomic
 def find(db: Reader, project: str, name: str) -> InstanceRecord | None:
     """Return one instance by name, or None."""
     found = location_of(db, project, name)
@@ -202,16 +204,6 @@ def volatile(db: Reader, instance_id: int) -> Config:
     return {row[0]: row[1] for row in rows}
 
 
-def having_hwaddr(db: Reader, wanted: Collection[str]) -> list[int]:
-    """Return the ids of the instances whose nics have been given one of these MAC addresses."""
-    rows = db.query(
-        "SELECT DISTINCT instance_id FROM instances_config WHERE key GLOB 'volatile.*.hwaddr'"
-        f" AND value IN ({', '.join('?' * len(wanted))}) ORDER BY instance_id",
-        tuple(sorted(wanted)),
-    )
-    return [row[0] for row in rows]
-
-
 def names(db: Reader, project: str) -> list[str]:
     """Return the names of a project's instances, sorted."""
     sql = "SELECT i.name FROM instances i JOIN projects p ON p.id = i.project_id WHERE p.name = ? ORDER BY i.name"
@@ -243,20 +235,7 @@ def using_profile(db: Reader, profile_id: int) -> list[tuple[str, str]]:
     return [(row[0], row[1]) for row in rows]
 
 
-def static_addresses(db: Reader) -> list[tuple[int, str]]:
-    """Return (instance id, address) of every address (IP, MAC) in the devices of instances and in those of their
-    profiles."""
-    keys = "c.key IN ('ipv4.address', 'ipv6.address', 'hwaddr')"
-    rows = db.query(
-        "SELECT d.instance_id, c.value FROM instances_devices_config c"
-        f" JOIN instances_devices d ON d.id = c.instance_device_id WHERE {keys}"
-        " UNION SELECT u.instance_id, c.value FROM profiles_devices_config c"
-        " JOIN profiles_devices d ON d.id = c.profile_device_id"
-        f" JOIN instances_profiles u ON u.profile_id = d.profile_id WHERE {keys} ORDER BY 1, 2"
-    )
-    return [(row[0], row[1]) for row in rows]
-
-
+@atomic
 def _load(db: Reader, where: str, params: tuple[Value, ...], keys: str = "") -> list[InstanceRecord]:
     """`keys`: a condition on those of the configuration; with one, devices are without `user.*`."""
     rows = db.query(f"{_BASE} WHERE {where} ORDER BY p.name, i.name", params)
@@ -318,16 +297,6 @@ def _config(db: Reader, sql: str, params: tuple[Value, ...]) -> dict[int, Config
     return found
 
 
-def volatile_addresses(db: Reader, wanted: Collection[str]) -> frozenset[str]:
-    """Return those of these MAC addresses and UUIDs that instances have been given."""
-    rows = db.query(
-        "SELECT DISTINCT value FROM instances_config WHERE (key GLOB 'volatile.*.hwaddr' OR key = 'volatile.uuid')"
-        f" AND value IN ({', '.join('?' * len(wanted))}) ORDER BY value",
-        tuple(sorted(wanted)),
-    )
-    return frozenset(row[0] for row in rows)
-
-
 def _devices(
     db: Reader, table: str, owner: str, scope: str, params: tuple[Value, ...], *, whole: bool
 ) -> dict[int, Devices]:
@@ -350,6 +319,7 @@ def _devices(
 # --- profiles and projects as instances need them -----------------------------------------------------------
 
 
+@atomic
 def profile_layers(db: Reader, profile_ids: Collection[int], keys: str = "") -> dict[int, ProfileLayer]:
     """Return what these profiles contribute, by id; ids that don't exist are missing. `keys`: see `_load`."""
     if not profile_ids:
@@ -366,6 +336,7 @@ def profile_layers(db: Reader, profile_ids: Collection[int], keys: str = "") -> 
     }
 
 
+@atomic
 def profile_ids(db: Reader, project: str, wanted: Collection[str]) -> dict[str, int]:
     """Return name → id of those profiles of the project (or of "default" if it shares those) that exist."""
     if not wanted:
@@ -402,6 +373,7 @@ def pool(db: Reader, name: str, node_id: int) -> PoolRecord | None:
     return found[0] if found else None
 
 
+@atomic
 def pools(db: Reader, node_id: int) -> list[PoolRecord]:
     """Return all pools with the config that holds on one member."""
     config = _config(

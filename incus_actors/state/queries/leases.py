@@ -11,6 +11,7 @@ from typing import Any
 from msgspec import Struct
 
 from incus_actors.domain.leases.leases import SHARED, LeaseRecord, LeaseState, Ownership
+from incus_actors.state.database import atomic
 from incus_actors.state.reader import Reader, has_table
 from incus_actors.state.transactions.storage import LEFT_PREFIX
 
@@ -26,8 +27,9 @@ def there(db: Reader) -> bool:
     return has_table(db, "ha_members")
 
 
+@atomic
 def state(db: Reader) -> LeaseState:
-    """Return all that concerns leases; give it a snapshot, so that it is of one moment."""
+    """Return all that concerns leases."""
     if not there(db):
         return LeaseState()
     current: dict[int, set[int]] = {}
@@ -44,6 +46,7 @@ def state(db: Reader) -> LeaseState:
     )
 
 
+@atomic
 def ownership(db: Reader, instance_id: int) -> Ownership | None:
     """Return who may run one instance, None if nothing is known of it: as `state` has it, without all the others."""
     if not there(db):

@@ -11,6 +11,7 @@ from msgspec import Struct
 
 from incus_actors import lazy
 from incus_actors.model.phases import Phase
+from incus_actors.state.database import atomic
 from incus_actors.state.reader import Reader
 from incus_actors.state.transactions.networks import ADDRESSES_SQL, HIDDEN_PREFIX, Rows
 
@@ -37,6 +38,7 @@ class NetworkRow(Struct, frozen=True):
         return {key: found[key] for key in sorted(found) if not key.startswith(HIDDEN_PREFIX)}
 
 
+@atomic
 def networks(db: Reader, project_id: int | None = None) -> list[NetworkRow]:
     """Return the networks of a project, or all, in order of name."""
     shared: dict[int, dict[str, str]] = {}
@@ -149,6 +151,7 @@ _BY_PROFILE = (
 )
 
 
+@atomic
 def uses(db: Reader, name: str) -> list[NetworkUse]:
     """Return the instances (by a device of their own or of a profile) and profiles with a nic on a network or on the
     interface of its name, and the networks that have it as their parent."""

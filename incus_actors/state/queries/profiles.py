@@ -8,6 +8,7 @@ from __future__ import annotations
 from msgspec import Struct
 
 from incus_actors.domain.instances import DEVICE_NAMES
+from incus_actors.state.database import atomic
 from incus_actors.state.reader import Reader
 from incus_actors.state.transactions.profiles import USERS_SQL
 
@@ -30,6 +31,7 @@ _COLUMNS = (
 )
 
 
+@atomic
 def profiles(db: Reader, project_id: int | None = None) -> list[ProfileRow]:
     """Return the profiles of a project in order of name; of all projects (in order of project id) if it is None."""
     if project_id is None:
@@ -67,6 +69,7 @@ def user_ids(db: Reader, profile_id: int) -> list[int]:
     return [row[0] for row in db.query(USERS_SQL, (profile_id,))]
 
 
+@atomic
 def _rows(db: Reader, where: str, parameters: tuple[int | str, ...]) -> list[ProfileRow]:
     below = f"profile_id IN (SELECT f.id FROM profiles f {where})"
     config: dict[int, dict[str, str]] = {}

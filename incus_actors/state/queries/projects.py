@@ -10,6 +10,7 @@ from typing import Literal
 from msgspec import Struct
 
 from incus_actors.model.config_values import has_own
+from incus_actors.state.database import atomic
 from incus_actors.state.reader import Reader, has_table
 
 DEFAULT_PROJECT = "default"
@@ -37,6 +38,7 @@ class ProjectEntity(Struct, frozen=True):
     pool: str = ""
 
 
+@atomic
 def projects(db: Reader) -> list[ProjectRow]:
     """Return all projects in order of name."""
     config: dict[int, dict[str, str]] = {}
@@ -54,6 +56,7 @@ def meanings(db: Reader) -> dict[str, tuple[int, tuple[bool, ...]]]:
     return {row.name: (row.id, tuple(map(row.has, features))) for row in projects(db)}
 
 
+@atomic
 def project(db: Reader, name: str) -> ProjectRow | None:
     """Return one project."""
     row = db.one("SELECT id, name, description FROM projects WHERE name = ?", (name,))
@@ -69,6 +72,7 @@ def taken(db: Reader, project_id: int) -> dict[str, int]:
     return {row[0]: row[1] for row in db.query("SELECT name, value FROM counters WHERE name BETWEEN ? AND ?", between)}
 
 
+@atomic
 def owner_of(db: Reader, name: str, feature: str) -> ProjectRow | None:
     """Return the project whose things a project uses: itself, or "default". None: no such project.
 

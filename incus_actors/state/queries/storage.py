@@ -11,6 +11,7 @@ from incus_actors.domain.leases.leases import SHARED
 from incus_actors.domain.members import MemberState
 from incus_actors.model.config_values import is_true
 from incus_actors.model.phases import Phase
+from incus_actors.state.database import atomic
 from incus_actors.state.reader import Reader
 
 VOLUME_TYPES = {0: "container", 1: "image", 2: "custom", 3: "virtual-machine"}
@@ -52,6 +53,7 @@ def shared_pools(db: Reader) -> frozenset[str]:
     return frozenset(row[0] for row in rows if is_true(row[1]))
 
 
+@atomic
 def pools(db: Reader) -> list[PoolRow]:
     """Return all pools in order of name."""
     shared: dict[int, dict[str, str]] = {}
@@ -84,6 +86,7 @@ def pool(db: Reader, name: str) -> PoolRow | None:
     return next((row for row in pools(db) if row.name == name), None)
 
 
+@atomic
 def pool_uses(db: Reader, pool_id: int, name: str) -> list[PoolUse]:
     """Return what is in a pool or names it: volumes of every type, and profiles with a disk on it."""
     found = [

@@ -15,6 +15,7 @@ from incus_actors.domain.leases.leases import LOST, LOST_FROM, LOST_IN
 from incus_actors.model.instances import ZERO_TIME
 from incus_actors.model.phases import Phase
 from incus_actors.model.transaction import Value
+from incus_actors.state.database import atomic
 from incus_actors.state.queries import plans, projects
 from incus_actors.state.queries.portions import NOT_ITS_OWN_BUSINESS
 from incus_actors.state.queries.portions import portions as together
@@ -162,6 +163,7 @@ def by_id(db: Reader, volume_id: int) -> VolumeRow | None:
     return found[0] if found else None
 
 
+@atomic
 def with_key(db: Reader, key: str) -> list[VolumeRow]:
     """Return the custom volumes that have a key of configuration, hidden ones too."""
     having = "SELECT 1 FROM storage_volumes_config c WHERE c.storage_volume_id = v.id AND c.key = ?"
@@ -181,6 +183,7 @@ def only_for(db: Reader, row: VolumeRow) -> int | None:
     return int(hidden[LOST_IN]) if LOST_IN in hidden and row.project == "default" else row.project_id
 
 
+@atomic
 def is_withheld(db: Reader, row: VolumeRow, project: str) -> bool:
     """Return whether a volume is only for another project than this one."""
     whose = only_for(db, row)
@@ -196,6 +199,7 @@ def root_of(db: Reader, project_id: int, name: str, node_id: int) -> VolumeRow |
     return None
 
 
+@atomic
 def _load(db: Reader, where: str, params: tuple[Value, ...], keys: str = "") -> list[VolumeRow]:
     """`where` is about v alone; `keys`: a condition on those of the configuration."""
     rows = db.query(f"{_VOLUMES} WHERE {where} ORDER BY v.type, v.name, v.node_id, p.name", params)
@@ -261,6 +265,7 @@ def snapshots_by_ids(db: Reader, snapshot_ids: Collection[int]) -> list[Snapshot
     return [row for rows in found.values() for row in rows]
 
 
+@atomic
 def _snapshots(db: Reader, where: str, ids: tuple[Value, ...], *, whole: bool = True) -> dict[int, list[SnapshotRow]]:
     config: dict[int, dict[str, str]] = {}
     keys = (
@@ -292,6 +297,7 @@ def _snapshots(db: Reader, where: str, ids: tuple[Value, ...], *, whole: bool = 
     return found
 
 
+@atomic
 def snapshot_by_id(db: Reader, snapshot_id: int) -> SnapshotRow | None:
     """Return one snapshot, or None."""
     volume_id = db.scalar("SELECT storage_volume_id FROM storage_volumes_snapshots WHERE id = ?", (snapshot_id,))
@@ -348,6 +354,7 @@ _DEVICE = (
 )
 
 
+@atomic
 def uses(db: Reader, *, pool: str | None = None) -> Uses:
     """Return who has custom volumes as disks: instances by themselves or through a profile, and profiles."""
     owners = projects.owners(db, "storage.volumes")

@@ -13,6 +13,7 @@ from msgspec import Struct
 from msgspec.structs import replace
 
 from incus_actors.model.instances import ZERO_TIME
+from incus_actors.state.database import atomic
 from incus_actors.state.reader import Reader, moment
 
 STATUSES: Final = {1: "new", 2: "acknowledged", 3: "resolved"}
@@ -40,6 +41,7 @@ _COLUMNS = (
 )
 
 
+@atomic
 def warnings(db: Reader, project: str | None = None) -> list[WarningRow]:
     """Return all warnings, or those of one project, in order of uuid."""
     if project is None:

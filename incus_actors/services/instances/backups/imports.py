@@ -48,6 +48,7 @@ from incus_actors.services.projects import guard as project_guard
 from incus_actors.services.storage import uploads
 from incus_actors.services.storage.backup_store import BackupStore
 from incus_actors.services.storage.volume_rules import imported_keys
+from incus_actors.state.queries import devices as device_queries
 from incus_actors.state.queries import instances as queries
 from incus_actors.state.queries import plans as plan_queries
 from incus_actors.state.queries.instances import InstanceRecord
@@ -288,7 +289,7 @@ def kept_volatile(host: Host, config: Mapping[str, str], checked: CheckedRequest
     keys = [f"volatile.{device}.hwaddr" for device in rules.expand_devices(checked.profiles, checked.post.devices)]
     macs = {key: config[key] for key in keys if config.get(key)}
     own = kept.get("volatile.uuid", "").lower()
-    taken = queries.volatile_addresses(host.database(), {own, *macs.values()})
+    taken = device_queries.volatile_addresses(host.database(), {own, *macs.values()})
     kept |= {key: value for key, value in macs.items() if value not in taken}
     if own in taken:
         kept = {key: value for key, value in kept.items() if not key.startswith("volatile.uuid")}

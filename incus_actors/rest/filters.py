@@ -1,14 +1,14 @@
 """?filter= as Incus understands it: `name eq c1 and config.user.x ne 1`, checked against a real 6.0.4.
 
-Owns parsing and matching. Called by rest/listing.py for every list. A filter comes from a client: it must
-never cost more than a look at each object.
+Owns parsing and matching. Called by rest/listing.py for every list. A filter comes from anybody, strangers too: it must
+never hold the event loop for longer than one short step.
 """
 
 from __future__ import annotations
 
 import re
 import time
-from collections.abc import Callable, Sequence
+from collections.abc import Awaitable, Callable, Sequence
 from typing import Any, TypeVar
 
 import msgspec
@@ -17,13 +17,14 @@ from incus_actors.errors import BadRequestError, MemberError
 
 T = TypeVar("T")
 
-#: How much of a text an expression sees, by how often something in it may repeat: each time is another look at the whole text.
-MATCHED_CHARACTERS_MAX = (4096, 4096, 256, 64)
-CHOICES_MAX = 6  #: each doubles the work
+EXPRESSIONS_MAX = 64  #: regular ones, in a filter
+EXPRESSION_BYTES = 64 << 10  #: what RE2 may take for one
+CLASSES_MAX = 4  #: of Unicode, in one: each is read in half a millisecond
+STEPS_MAX = 1 << 20  #: instructions of one times bytes of a text: 20 ms at worst
+TURN_S = 0.005  #: after so much work others go first
 PARTS_MAX = 64  #: of the path to a field
 CPU_S_MAX = 1.0  #: for one list
 _TOKEN = re.compile(r'"((?:[^"\\]|\\.)*)"(?=\s|$)|(\S+)')
-_COSTLY = re.compile(r"\)[*+{]|\\[1-9]|\(\?[^:i)]")  #: repeated groups, back references, look-around
 _MISSING = object()
 
 
@@ -94,30 +95,47 @@ def _field(item: Any, path: str) -> Any:
     return _MISSING
 
 
-def _matcher(value: str) -> Callable[[str], bool]:
-    """Return a comparison as Incus': case means nothing, `.*` and other regular expressions match the whole text."""
+def _plain_matcher(value: str) -> Callable[[str], bool] | None:
+    """Return a comparison as Incus': case means nothing, `.*` is anything. None for other regular expressions."""
     wanted = value.lower()
     if _is_literal(value) or len(value) > 256:
         return lambda text: text.lower() == wanted
     literals = wanted.split(".*")
     if all(_is_literal(part) for part in literals):
         return lambda text: _has_in_order(text.lower(), literals)
-    own_anchors = "^" in value or "$" in value
-    repeats, choices = (sum(map(value.count, signs)) for signs in ("*+{", "?|"))
-    repeats += own_anchors  # it may begin anywhere
-    if _COSTLY.search(value) or repeats >= len(MATCHED_CHARACTERS_MAX) or choices > CHOICES_MAX:
-        raise BadRequestError(f"Invalid filter: the expression {value} is too costly")
-    seen = MATCHED_CHARACTERS_MAX[repeats]
-    anchored = value if own_anchors else f"^(?:{value})$"
+    return None
+
+
+def _expression_matcher(value: str) -> Callable[[str], bool]:
+    """Return the same for those: without anchors they match the whole text, and one that is invalid is a text. Raises BadRequestError,
+    as the comparison does."""
+    import re2  # few filters need it
+
+    wanted, costly = value.lower(), f"Invalid filter: the expression {value} is too costly"
+    if wanted.count("\\p") > CLASSES_MAX:
+        raise BadRequestError(costly)
+    options = re2.Options()
+    options.case_sensitive, options.log_errors, options.never_capture = False, False, True
+    options.max_mem = EXPRESSION_BYTES
+    anchored = value if "^" in value or "$" in value else f"^(?:{value})$"
     try:
-        pattern = re.compile(anchored, re.IGNORECASE)
-    except (re.error, OverflowError, RecursionError, ValueError):  # the others: of too many repeats and brackets
+        pattern = re2.compile(anchored.encode(errors="replace"), options)
+    except re2.error as error:
+        if "pattern too large" in str(error):
+            raise BadRequestError(costly) from error
         return lambda text: text.lower() == wanted
-    return lambda text: text.lower() == wanted or pattern.search(text[:seen]) is not None
+
+    def matches(text: str) -> bool:
+        encoded = text.encode(errors="replace")
+        if pattern.programsize * len(encoded) > STEPS_MAX:
+            raise BadRequestError(f"{costly} for a text of {len(encoded)} bytes", remedy='use only words and ".*"')
+        return text.lower() == wanted or pattern.search(encoded) is not None
+
+    return matches
 
 
 def _is_literal(value: str) -> bool:
-    return re.escape(value) == value.replace("-", "\\-")
+    return set(value).isdisjoint("\\.+*?()|[]{}^$")
 
 
 def _has_in_order(text: str, parts: list[str]) -> bool:
@@ -151,30 +169,38 @@ def _matches(clause: Clause, matcher: Callable[[str], bool], item: Any) -> bool:
 
 
 class Filter:
-    """What ?filter= lets through. Clauses count from left to right, `and` binds no tighter than `or`. Raises BadRequestError, MemberError."""
+    """What ?filter= lets through. Clauses count from left to right, `and` binds no tighter than `or`. `turn` lets others go first.
+    Raises BadRequestError, MemberError."""
 
-    def __init__(self, text: str | None) -> None:
-        self._clauses = [(clause, _matcher(clause.value)) for clause in parse_filter(text)] if text else []
-        self._left_s = CPU_S_MAX
+    def __init__(self, text: str | None, turn: Callable[[], Awaitable[None]]) -> None:
+        self._clauses = parse_filter(text) if text else []
+        self._matchers = {clause.value: _plain_matcher(clause.value) for clause in self._clauses}
+        if sum(matcher is None for matcher in self._matchers.values()) > EXPRESSIONS_MAX:
+            raise BadRequestError(f"Invalid filter: it has more than {EXPRESSIONS_MAX} regular expressions")
+        self._turn = turn
+        self._spent_s, self._turn_ends_s = 0.0, TURN_S
 
-    def keep(self, objects: Sequence[T]) -> Sequence[T]:
+    async def keep(self, objects: Sequence[T]) -> Sequence[T]:
         """Return those of `objects` (structs or dicts) that it lets through. Raises BadRequestError, also when all that it was asked so far
         has cost too much; MemberError."""
-        if not self._clauses:
-            return objects
-        began = time.thread_time()
-        try:
-            return [found for found in objects if self._is_kept(found, began)]
-        finally:
-            self._left_s -= time.thread_time() - began
+        return [found for found in objects if await self._is_kept(found)] if self._clauses else objects
 
-    def _is_kept(self, found: Any, began: float) -> bool:
-        if time.thread_time() - began > self._left_s:
+    async def _is_kept(self, found: Any) -> bool:
+        item, result = await self._step(msgspec.to_builtins, found), True
+        for clause in self._clauses:
+            if result != (clause.joint == "or"):
+                matcher = self._matchers[clause.value] or await self._step(_expression_matcher, clause.value)
+                self._matchers[clause.value] = matcher
+                result = await self._step(_matches, clause, matcher, item)
+        return result
+
+    async def _step(self, work: Callable[..., T], *arguments: Any) -> T:
+        if self._spent_s > CPU_S_MAX:
             raise BadRequestError("Invalid filter: it is too costly for so many objects")
-        item, result = msgspec.to_builtins(found), True
-        for clause, matcher in self._clauses:
-            if clause.joint == "or":
-                result = result or _matches(clause, matcher, item)
-            else:
-                result = result and _matches(clause, matcher, item)
+        if self._spent_s > self._turn_ends_s:
+            await self._turn()
+            self._turn_ends_s = self._spent_s + TURN_S
+        began = time.thread_time()
+        result = work(*arguments)
+        self._spent_s += time.thread_time() - began
         return result

@@ -144,7 +144,7 @@ def error(status: int, text: str) -> web.Response:
 async def yield_turn(request: web.Request) -> None:
     """Let everything else that is due go first: between the portions of a long answer. Who asks for many long ones waits for himself."""
     await let_others()
-    await request.app[TURNSTILE].enter(request[CALLER].username, pays=request[CALLER].limited)
+    await request.app[TURNSTILE].enter(request[CALLER].username, pays=not request[CALLER].unlimited)
 
 
 async def take_turn(request: web.Request) -> None:

@@ -28,10 +28,11 @@ async def listed(request: web.Request, found: Sequence[Any], url: Callable[[Any]
 
     However many there are, each turn of the event loop sees only some. Raises BadRequestError, MemberError.
     """
-    wanted, whole, encoded = Filter(request.query.get("filter")), recursion(request), list[bytes]()
+    wanted = Filter(request.query.get("filter"), lambda: yield_turn(request))
+    whole, encoded = recursion(request), list[bytes]()
     for begin in range(0, len(found), TOGETHER):
         if begin:
             await yield_turn(request)
-        kept = wanted.keep(found[begin : begin + TOGETHER])
+        kept = await wanted.keep(found[begin : begin + TOGETHER])
         encoded += [_JSON.encode(one if whole else url(one)) for one in kept]
     return sync(msgspec.Raw(b"[" + b",".join(encoded) + b"]"))

@@ -224,7 +224,9 @@ class Session:
         if self.caller.metrics_only or not self.caller.trusted:
             await self.send(Answer(running.call.id, 403, b'{"error":"not authorized"}'))
             return
-        if journal is None or len(pattern) > PATTERN_MAX or (since and not (since.isdecimal() and len(since) < 20)):
+        # Python compiles a range character by character
+        is_costly = len(pattern) > PATTERN_MAX or ("[" in pattern and not pattern.isascii())
+        if journal is None or is_costly or (since and not (since.isdecimal() and len(since) < 20)):
             await self.send(Answer(running.call.id, 400, b'{"error":"Invalid position or pattern"}'))
             return
         if self.caller.limited and self._share.watches >= TENANT_WATCHES_MAX:

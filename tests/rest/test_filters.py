@@ -2,8 +2,10 @@
 
 from __future__ import annotations
 
+import asyncio
 from collections.abc import Iterator, Sequence
 from typing import Any
+from unittest.mock import AsyncMock
 
 import msgspec
 import pytest
@@ -11,6 +13,7 @@ import pytest
 from incus_actors.errors import ApiError
 from incus_actors.rest import filters
 from incus_actors.rest.filters import Filter
+from incus_actors.tasks import let_others
 
 PROFILES: list[dict[str, Any]] = [
     {"name": "aa", "config": {"user.x": "1", "user.y": "Hello World"}, "used_by": [], "public": True},
@@ -20,7 +23,7 @@ PROFILES: list[dict[str, Any]] = [
 
 
 def filter_objects(objects: Sequence[Any], text: str) -> list[Any]:
-    return list(Filter(text).keep(objects))
+    return list(asyncio.run(Filter(text, let_others).keep(objects)))
 
 
 class Counted(list[Any]):
@@ -101,14 +104,17 @@ def test_a_hostile_expression_costs_little(monkeypatch: pytest.MonkeyPatch) -> N
     assert filter_objects(hostile, "name eq " + ".*" * 9 + "x") == []
     assert filter_objects(hostile, "name eq " + ".*a" * 9 + ".*") == hostile
     for expression in ("(a+)+$", "a*" * 9 + "x", "a?" * 30 + "a" * 30, "(a|a)" * 30 + "x", "a+a+a+$"):
+        assert filter_objects(hostile, f"name eq {expression}") == []
+    assert filter_objects(hostile, "name eq a+a+a+!") == hostile, "all of a text is seen"
+    for expression in ("(a?b?){600}x", ".{1000}" * 9, "[" + r"\PL" * 80 + "]"):
         with pytest.raises(ApiError, match="too costly"):
             filter_objects(hostile, f"name eq {expression}")
-    many, wanted = Counted(hostile * 100_000), Filter("name eq a+a+a+x")
+    many, wanted = Counted(hostile * 100_000), Filter("name eq a+a+a+x", let_others)
     with pytest.raises(ApiError, match="too costly for so many"):
-        wanted.keep(many)
+        asyncio.run(wanted.keep(many))
     assert many.looks < len(many)
     with pytest.raises(ApiError, match="too costly for so many"):  # nor in portions
-        wanted.keep(hostile)
+        asyncio.run(wanted.keep(hostile))
     with pytest.raises(ApiError, match="too many parts"):
         filter_objects(hostile, f"name{'.a' * 4000} eq x")
 
@@ -116,3 +122,13 @@ def test_a_hostile_expression_costs_little(monkeypatch: pytest.MonkeyPatch) -> N
 def test_too_many_repeats_are_a_text() -> None:
     value = "a{99999999999999999999}"
     assert filter_objects([{"name": "a"}, {"name": value}], f"name eq {value}") == [{"name": value}]
+
+
+async def test_others_go_first_between_the_clauses_for_one_object(monkeypatch: pytest.MonkeyPatch) -> None:
+    """To compile these held a member for 15 s, even for an empty list."""
+    monkeypatch.setattr(filters, "TURN_S", -1)
+    turn, clauses = AsyncMock(), [f"name eq {number}" + "[!-\uffff]" * 20 for number in range(65)]
+    assert await Filter(" or ".join(clauses[:28]), turn).keep(PROFILES[:1]) == []
+    assert turn.await_count >= 2 * 28
+    with pytest.raises(ApiError, match="more than 64 regular expressions"):
+        Filter(" or ".join(clauses), turn)

@@ -319,6 +319,7 @@ async def test_a_watcher_hears_that_its_watch_broke_off(member, raw, monkeypatch
     assert not (await raw.hear()).end
     assert "being exchanged" in (await raw.hear()).error
     assert (await raw.ask(encode(Call(2, "changes.watch", query={"since": "1" * 5000})))).status == 400
+    assert (await raw.ask(encode(Call(99, "changes.watch", query={"path": "[a-\uffff]" * 60})))).status == 400
 
 
 async def test_a_change_that_is_asked_for_again_ran_once(member, raw):

@@ -16,11 +16,12 @@ import msgspec
 from msgspec.structs import replace
 
 from incus_actors import lazy
-from incus_actors.actors.host import Host
+from incus_actors.actors.host import STATES_PATH, Host
 from incus_actors.actors.instances import disks
 from incus_actors.actors.runtime.actor import Actor, Later
 from incus_actors.actors.runtime.messages import remote_message
 from incus_actors.actors.runtime.parts import first_part
+from incus_actors.actors.runtime.system import ActorSystem
 from incus_actors.domain.members import rfc3339
 from incus_actors.drivers.base import NetworkAddress, NetworkInterface, RunState, RunStatus
 from incus_actors.errors import UNREADABLE, ApiError
@@ -39,6 +40,8 @@ with lazy.imports():
 
 _log = logging.getLogger(__name__)
 
+Seen = tuple[int, InstanceState | None]  #: the code of its status, and its state if that was asked for
+STATES_S = 1.0  #: a member that takes longer to tell its states is shown as unreachable
 TOGETHER = 16  #: states that are read side by side: of containers, and of each project's machines
 READ_TOGETHER = 50  #: instances that are read from the database in one go
 
@@ -83,6 +86,25 @@ class InstanceStatesActor(Actor):
         states = await read_states(self._host, records, within_s=message.within_s)
         part = first_part(states.items(), lambda one: len(msgspec.json.encode(one[1])))
         return {str(found): [state.status_code, msgspec.to_builtins(state)] for found, state in part}
+
+
+async def ask_states(system: ActorSystem, member: int, wanted: list[int], *, full: bool) -> dict[int, Seen]:
+    """Return what another member tells in time of these instances, by id."""
+    found: dict[int, Seen] = {}
+    before = 0
+    while wanted and len(wanted) != before:
+        question = CollectStates(wanted, full, 0.7 * STATES_S)
+        try:
+            answer = await system.ref(STATES_PATH, member).ask(question, deadline_s=STATES_S)
+        except ApiError as error:
+            _log.info("member %d doesn't tell the states of its instances: %s", member, error)
+            break
+        found |= {
+            int(instance_id): (int(code), msgspec.convert(state[0], InstanceState) if state else None)
+            for instance_id, (code, *state) in answer.items()
+        }
+        wanted, before = [instance_id for instance_id in wanted if instance_id not in found], len(wanted)
+    return found
 
 
 async def read_states(host: Host, records: Sequence[InstanceRecord], *, within_s: float) -> dict[int, InstanceState]:

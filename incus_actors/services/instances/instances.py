@@ -7,7 +7,6 @@ any member). The work on the machine is done by InstanceActors. Must never touch
 from __future__ import annotations
 
 import asyncio
-import logging
 from collections.abc import AsyncIterator, Awaitable, Callable, Collection, Mapping
 from contextlib import asynccontextmanager
 from pathlib import Path
@@ -16,11 +15,11 @@ from typing import Any, Protocol
 import msgspec
 
 from incus_actors import lazy
-from incus_actors.actors.host import INSTANCES_PATH, STATES_PATH, STORAGE_PATH, Host
+from incus_actors.actors.host import INSTANCES_PATH, STORAGE_PATH, Host
 from incus_actors.actors.instances import disks
 from incus_actors.actors.instances.instances import CHANGE_S, ChangeAll, state_message
 from incus_actors.actors.instances.messages import Delete, Rename, Update, actor_of
-from incus_actors.actors.instances.states import CollectStates, read_state, read_states, shown_status
+from incus_actors.actors.instances.states import Seen, ask_states, read_state, read_states, shown_status
 from incus_actors.actors.runtime.ref import AskError
 from incus_actors.actors.runtime.system import ActorSystem
 from incus_actors.actors.storage.messages import ActivateVolume
@@ -70,14 +69,12 @@ from incus_actors.tasks import let_others
 with lazy.imports():
     from incus_actors.actors.instances.snapshot_plans import check_idle, check_whole
     from incus_actors.services.instances.backups.backup_index import shown as shown_backup
-    from incus_actors.services.instances.shapes import Seen, editable, patched, show, show_in_list
+    from incus_actors.services.instances.shapes import editable, patched, show, show_in_list
 
-_log = logging.getLogger(__name__)
 
 CONTACT_S = 2.0  #: an election takes less
 ACTIVATE_S = 60.0
-STATES_S = 1.0  #: a member that takes longer to tell its states is shown as unreachable
-OWN_STATES_S = 7.0  #: the same for this member: it is there, however busy
+OWN_STATES_S = 7.0  #: for the states of this member: it is there, however busy
 WORK_S = 3700.0
 ACTIONS = {
     "start": "Starting instance",
@@ -129,11 +126,15 @@ class InstanceService:
                     for instance_id, rows in snapshot_queries.by_ids(snapshot, ids).items():
                         snapshots.setdefault(instance_id, []).extend(rows)
             backups = volume_queries.instance_backups(snapshot) if full else {}
-        by_member: dict[int, list[InstanceRecord]] = {}
-        for record in records:
-            by_member.setdefault(record.node_id, []).append(record)
-        answers = await asyncio.gather(*(self._states(member, own, full) for member, own in by_member.items()))
-        states = {instance_id: state for answer in answers for instance_id, state in answer.items()}
+        states = await self._all_states(records, full)
+        # What has moved or gone meanwhile is no error
+        untold = [one for one in records if one.id not in states]
+        there = {member: set(queries.ids_on(self._host.database(), member)) for member in {o.node_id for o in untold}}
+        if left := {one.id for one in untold if one.id not in there[one.node_id]}:
+            moved = queries.by_ids(self._host.database(), left)
+            moved = {one.id: one for one in moved.values() if projects is None or one.project in projects}
+            states |= await self._all_states(moved.values(), full)
+            records = [moved.get(one.id, one) for one in records if one.id in moved or one.id not in left]
         found = [show_in_list(record, states.get(record.id), snapshots.get(record.id), full=full) for record in records]
         protection = self._host.protection()
         for record, one in zip(records, found, strict=True):
@@ -142,6 +143,13 @@ class InstanceService:
             if isinstance(one, InstanceFull) and record.id in backups and record.id in states:
                 one.backups = [shown_backup(row) for row in backups[record.id]]
         return found
+
+    async def _all_states(self, records: Collection[InstanceRecord], full: bool) -> dict[int, Seen]:
+        by_member: dict[int, list[InstanceRecord]] = {}
+        for record in records:
+            by_member.setdefault(record.node_id, []).append(record)
+        answers = await asyncio.gather(*(self._states(member, own, full) for member, own in by_member.items()))
+        return {instance_id: state for answer in answers for instance_id, state in answer.items()}
 
     async def _states(self, member: int, records: list[InstanceRecord], full: bool) -> dict[int, Seen]:
         """Return what each instance of one member does; empty when it doesn't answer."""
@@ -152,21 +160,7 @@ class InstanceService:
             return {found: (state.status_code, state) for found, state in read.items()}
         if not self._members.online(member):
             return {}
-        found: dict[int, Seen] = {}
-        wanted, before = [record.id for record in records], 0
-        while wanted and len(wanted) != before:
-            question = CollectStates(wanted, full, 0.7 * STATES_S)
-            try:
-                answer = await self._system.ref(STATES_PATH, member).ask(question, deadline_s=STATES_S)
-            except ApiError as error:
-                _log.info("member %d doesn't tell the states of its instances: %s", member, error)
-                break
-            found |= {
-                int(instance_id): (int(code), msgspec.convert(state[0], InstanceState) if state else None)
-                for instance_id, (code, *state) in answer.items()
-            }
-            wanted, before = [instance_id for instance_id in wanted if instance_id not in found], len(wanted)
-        return found
+        return await ask_states(self._system, member, [record.id for record in records], full=full)
 
     def record(self, project: str, name: str) -> InstanceRecord:
         """Return an instance of this member. Raises NotFoundError with Incus' text."""

@@ -4,13 +4,13 @@ from __future__ import annotations
 
 from typing import Any, TypeVar
 
+from incus_actors.actors.instances.states import Seen
 from incus_actors.model.instances import (
     NEVER_USED,
     Instance,
     InstanceFull,
     InstancePatch,
     InstancePut,
-    InstanceState,
 )
 from incus_actors.services.instances.snapshots import shown as shown_snapshot
 from incus_actors.state.queries.instance_snapshots import InstanceSnapshotRow
@@ -27,7 +27,6 @@ _STATUS_NAMES = {
     113: "Ready",
 }
 Shape = TypeVar("Shape", bound=Instance)
-Seen = tuple[int, InstanceState | None]  #: the code of its status, and its state if that was asked for
 
 
 def editable(record: InstanceRecord) -> dict[str, Any]:

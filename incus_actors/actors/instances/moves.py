@@ -340,7 +340,7 @@ class MovePlans:
         work.result = error = await self._beginnings.begin(work.subject_id)
         _log.info("instance %d has come; its start took %.0f ms", work.subject_id, (time.monotonic() - began) * 1e3)
         if error is not None:
-            self._host.arrived[work.plan.created_at] = str(error)
+            self._host.arrived[work.plan.created_at] = f"The instance has moved, but doesn't run: {error}"
         try:  # on ZFS the passes have come as snapshots
             await forget_moments(self._host, self._system, self._host.volume_of(self._host.record(work.subject_id)))
         except ApiError as problem:

@@ -185,7 +185,7 @@ async def test_a_start_that_fails_there_is_told_and_the_instance_is_there(pair, 
     second.driver.fail["start"] = failure
     async with served(first) as api:
         status, operation = await api("POST", f"{ONE}?target=node2", {"migration": True})
-    assert (status, operation["err"]) == (400, told)
+    assert (status, operation["err"]) == (400, f"The instance has moved, but doesn't run: {told}")
     assert location(first) == 2
     await settled(first, second)
 

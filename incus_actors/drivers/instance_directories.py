@@ -12,11 +12,27 @@ from incus_actors.drivers.base import InstanceSpec
 with lazy.imports():
     from incus_actors.drivers import templates
 
+_YIELDED = "name-yielded"
+
 
 def make_directories(spec: InstanceSpec) -> None:
     """Make those that aren't there."""
     for directory in (spec.instance_dir, spec.log_dir):
         directory.mkdir(mode=0o700, parents=True, exist_ok=True)
+
+
+def has_yielded_name(spec: InstanceSpec) -> bool:
+    """Return whether an instance was last started beside another one that had its name in DNS."""
+    return (spec.instance_dir / _YIELDED).exists()
+
+
+def note_name(spec: InstanceSpec, *, yielded: bool) -> None:
+    """Note that, also for the next daemon. Raises OSError."""
+    if yielded:
+        make_directories(spec)
+        (spec.instance_dir / _YIELDED).touch()
+    else:
+        (spec.instance_dir / _YIELDED).unlink(missing_ok=True)
 
 
 def rename_directories(spec: InstanceSpec, new: InstanceSpec) -> None:

@@ -30,6 +30,7 @@ from incus_actors.domain.networks.nics import (
 )
 from incus_actors.domain.project_rules import restricted
 from incus_actors.drivers.base import DriverError, NetworkInterface, RunStatus
+from incus_actors.drivers.instance_directories import has_yielded_name, note_name
 from incus_actors.drivers.lxc.config import nic_parent
 from incus_actors.drivers.lxc.nics import nics_of, noted
 from incus_actors.drivers.networks import announcements
@@ -149,9 +150,20 @@ async def check_start(host: Host, record: InstanceRecord) -> None:
 @contextmanager
 def name_taken(host: Host, record: InstanceRecord) -> Iterator[None]:
     """Have the name of an instance to itself in the DNS of its networks while it starts: of two that start at once only one
-    does. Raises BadRequestError if another project's instance has it."""
-    networks = host.networks(record.project)
-    nic_conflicts.check_names(record.name, record.expanded_devices, _namesakes(host, record), networks)
+    does. Raises BadRequestError if another project's instance has it. One that ran before a move or a takeover runs again, without the
+    name: anybody could keep it down by a namesake."""
+    networks, spec = host.networks(record.project), host.status_spec(record)
+    try:
+        nic_conflicts.check_names(record.name, record.expanded_devices, _namesakes(host, record), networks)
+    except BadRequestError:
+        if record.config.get("volatile.last_state.power") != "RUNNING" and not has_yielded_name(spec):
+            raise
+        _log.warning(
+            "instance %s of project %s starts without its name in DNS: another has it", record.name, record.project
+        )
+        note_name(spec, yielded=True)
+    else:
+        note_name(spec, yielded=False)
     host.starting.add(record.id)  # nobody was asked since: the one who comes next sees it
     try:
         yield
@@ -165,7 +177,7 @@ def _namesakes(host: Host, record: InstanceRecord) -> list[dict[str, dict[str, s
     running = (RunStatus.RUNNING, RunStatus.FROZEN)
     found = [other for other in same if other.id in host.starting or host.status(other) in running]
     found += [one for one in host.plugging.values() if one.id != record.id and one.name.lower() == record.name.lower()]
-    return [other.expanded_devices for other in found]
+    return [other.expanded_devices for other in found if not has_yielded_name(host.status_spec(other))]
 
 
 @contextmanager

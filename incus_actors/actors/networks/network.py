@@ -25,6 +25,7 @@ from incus_actors.actors.runtime.actor import Actor, ChildSpec, Later
 from incus_actors.domain.networks.acls import KEY
 from incus_actors.domain.networks.static_addresses import StaticAddress
 from incus_actors.drivers.base import DriverError, RunStatus
+from incus_actors.drivers.instance_directories import has_yielded_name
 from incus_actors.drivers.networks.bridge import NetworkDriver, NetworkSpec
 from incus_actors.errors import UNREADABLE, ApiError, ConflictError, MemberError, UnavailableError
 from incus_actors.model.phases import Phase
@@ -205,8 +206,12 @@ class NetworkActor(Actor):
         forwards = forward_queries.forwards(self._host.database(), row.id, own)
         named = acl_queries.acls(self._host.database()) if row.config.get(KEY) else []
         acls = {acl.name: acl.rules for acl in named}
-        spec = network_spec(row, own, instances, forwards, acls, cluster_id, self._odd, partial(self._claim, row.name))
+        claim = partial(self._claim, row.name)
+        spec = network_spec(row, own, instances, forwards, acls, cluster_id, self._odd, claim, self._has_yielded)
         return with_static(spec, self._static.get(row.name, ()), instances, cache(self._host.is_restricted))
+
+    def _has_yielded(self, record: InstanceRecord) -> bool:
+        return has_yielded_name(self._host.status_spec(record))
 
     def _claim(self, network: str, record: InstanceRecord) -> int:
         """Return 2 for an instance that is on a bridge or comes there now, 1 if it runs without the nic that a profile has for it, else 0."""

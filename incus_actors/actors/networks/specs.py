@@ -7,6 +7,7 @@ Owns no state; called by NetworkActor. Must only read.
 from __future__ import annotations
 
 import re
+from collections import Counter
 from collections.abc import Callable, Iterable, Mapping, MutableMapping, Sequence
 from contextlib import suppress
 from ipaddress import IPv4Address
@@ -43,9 +44,11 @@ def network_spec(
     cluster_id: str,
     odd: MutableMapping[str, str],
     claim: Claim = lambda _record: 0,
+    yielded: Callable[[InstanceRecord], bool] = lambda _record: False,
 ) -> NetworkSpec:
     """Return what one network shall be here. `instances` and `forwards`: those of this member; `acls`: by name; `odd` gets what can't be read of
-    instances, by their name; `claim`: who has the higher one gets a name or a MAC address. Raises ValueError for a network that can't be read itself."""
+    instances, by their name; `claim`: who has the higher one gets a name or a MAC address; `yielded`: who leaves his name to any namesake.
+    Raises ValueError for a network that can't be read itself."""
     config = row.config_on(member_id)
     led = tuple(lead for one in forwards for lead in leads(one.listen_address, one.config, one.ports))
     return NetworkSpec(
@@ -53,7 +56,7 @@ def network_spec(
         type=row.type,
         config=config,
         hwaddr=bridge_hwaddr(cluster_id, row.name),
-        hosts=_hosts(row.name, config, _without_twins(row.name, instances, claim), odd, claim)
+        hosts=_hosts(row.name, config, _without_twins(row.name, instances, claim), odd, claim, yielded)
         if row.type == "bridge"
         else {},
         leads=led,
@@ -136,10 +139,14 @@ def _hosts(
     instances: Sequence[InstanceRecord],
     odd: MutableMapping[str, str],
     claim: Claim = lambda _record: 0,
+    yielded: Callable[[InstanceRecord], bool] = lambda _record: False,
 ) -> dict[str, str]:
     hosts = {}
+    wishes = [(one.name.lower(), one) for one in instances if nics_on(network, one)]
+    rivals = Counter(name for name, _ in wishes)
+    aliased = {one.id for name, one in wishes if rivals[name] > 1 and yielded(one)}
     # A lease outlives the run of its instance, and dnsmasq gives it the name of its line, whoever has had that
-    nameless = _yielding(((one.name.lower(), one) for one in instances if nics_on(network, one)), claim)
+    nameless = _yielding(((name, one) for name, one in wishes if one.id not in aliased), claim)
     bridge = {network: NetworkFacts(network, "bridge", config)}
     for record in instances:
         for device, given_options, hwaddr in nics_on(network, record):
@@ -150,8 +157,10 @@ def _hosts(
                 options = filled(device, given_options, bridge, record.config)
                 addresses = [options.get(key, "") for key in ("ipv4.address", "ipv6.address")]
                 given = [address for address in addresses if address and address != "none"]
+                # With no name at all, one that runs could choose any
+                called = f"mac-{hwaddr.replace(':', '')}" if record.id in aliased else record.name
                 hosts[_UNSAFE.sub("-", name)] = host_line(
-                    hwaddr, given, None if record.id in nameless else record.name, config
+                    hwaddr, given, None if record.id in nameless else called, config
                 )
             except UNREADABLE as error:
                 odd[f"{record.project}/{record.name}"] = f'device "{device}": {error}'

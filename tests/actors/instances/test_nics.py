@@ -12,8 +12,10 @@ from msgspec import structs
 from incus_actors.actors.host import INSTANCES_PATH, Host
 from incus_actors.actors.instances import live, nics
 from incus_actors.actors.instances.instances import ActorFor
-from incus_actors.actors.instances.messages import ProfilesChanged, Start, Stop
+from incus_actors.actors.instances.messages import ProfilesChanged, Resume, Start, Stop
+from incus_actors.actors.networks.specs import _hosts
 from incus_actors.drivers.base import NetworkInterface, RunStatus
+from incus_actors.drivers.instance_directories import has_yielded_name
 from incus_actors.drivers.networks.dnsmasq import Lease
 from incus_actors.errors import ApiError, BadRequestError
 from incus_actors.model.instances import (
@@ -94,6 +96,23 @@ async def test_one_name_runs_once_on_a_bridge(nics_machine):
     await one.ask(Stop(force=True), deadline_s=5)
     await other.ask(Start(), deadline_s=5)
     assert machine.driver.running == {"other_c1": RunStatus.RUNNING}
+
+
+async def test_a_namesake_keeps_nobody_down_who_ran_and_keeps_his_name(nics_machine):
+    """So a tenant could keep a neighbour's instance from being taken over."""
+    machine, devices = nics_machine, {"eth0": {"type": "nic", "network": "b1"}}
+    await machine.create("web", start=True, devices=devices)
+    comes = await actor(machine, "web")
+    await comes.ask(Stop(force=True, keep_power=True), deadline_s=5)
+    await machine.create("WEB", start=True, devices=devices)
+    await comes.ask(Resume(), deadline_s=5)
+    for one in (comes, await actor(machine, "WEB")):
+        await one.ask(Stop(force=True), deadline_s=5)
+        await one.ask(Start(), deadline_s=5)
+    assert set(machine.driver.running) == {"web", "WEB"}
+    records = [machine.host.record(number) for number in (1, 2)]
+    lines = _hosts("b1", {}, records, {}, yielded=lambda one: has_yielded_name(machine.host.status_spec(one)))
+    assert [line.split(",")[1][:4] for line in lines.values()] == ["mac-", "WEB"]
 
 
 async def test_neither_capitals_nor_a_late_nic_take_a_name_in_dns(nics_machine):

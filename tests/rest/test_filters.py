@@ -119,6 +119,11 @@ def test_a_hostile_expression_costs_little(monkeypatch: pytest.MonkeyPatch) -> N
         filter_objects(hostile, f"name{'.a' * 4000} eq x")
 
 
+@pytest.mark.parametrize("expression", ["[[:alpha:]]b", r"\p{L}b", "(?i)AB"])
+def test_expressions_are_those_of_go(expression: str) -> None:
+    assert filter_objects(PROFILES, f"name eq {expression}") == [PROFILES[1]]
+
+
 def test_too_many_repeats_are_a_text() -> None:
     value = "a{99999999999999999999}"
     assert filter_objects([{"name": "a"}, {"name": value}], f"name eq {value}") == [{"name": value}]

@@ -61,6 +61,7 @@ class CleanStop:
     ) -> None:
         """Wait for a clean end, or for one with its memory kept (`stateful`); kill it as soon as somebody loses patience. Raises what the driver
         raises."""
+        stays_frozen = stateful and driver.status(spec) is RunStatus.FROZEN
         if stateful and isinstance(driver, KeepsMemory):
             work = driver.save(spec)
         else:
@@ -72,6 +73,8 @@ class CleanStop:
             if stopping.done():
                 failure = stopping.result()
                 if failure is not None:
+                    if stays_frozen and driver.status(spec) is RunStatus.RUNNING:  # it was woken to let go of devices
+                        await driver.freeze(spec)
                     raise failure
                 self.saved = stateful
                 return

@@ -14,7 +14,7 @@ from msgspec.structs import replace
 
 from incus_actors.actors.host import INSTANCES_PATH
 from incus_actors.actors.instances.instances import StopAll
-from incus_actors.drivers.base import DriverError, DriverInfo, InstanceSpec, RunState
+from incus_actors.drivers.base import DriverError, DriverInfo, InstanceSpec, RunState, RunStatus
 from incus_actors.drivers.instances import InstanceDrivers
 from incus_actors.drivers.qemu.memory import FILE, KNOWN
 from incus_actors.errors import BadRequestError
@@ -47,6 +47,7 @@ class RememberingDriver(MemoryDriver):
         assert (spec.volume_dir / FILE).exists()
 
     async def save(self, spec: InstanceSpec) -> None:
+        self.running[spec.disk_name] = RunStatus.RUNNING  # as QEMU's does
         async with self.remembered(spec):
             del self.running[spec.disk_name]
 
@@ -80,6 +81,13 @@ async def change(api, **put) -> str:
     """Return why it failed, "" if it didn't."""
     _, operation = await api("PUT", f"{ONE}/state", put)
     return operation["err"]
+
+
+async def test_a_frozen_one_that_can_not_be_saved_is_frozen_again(machine, api):
+    await change(api, action="freeze")
+    machine.qemu.fail["remember"] = DriverError("it keeps its socket")
+    assert await change(api, **STOP) == "it keeps its socket"
+    assert (await api("GET", ONE))[1]["status"] == "Frozen"
 
 
 async def test_it_goes_on_with_its_memory_once(machine, api):

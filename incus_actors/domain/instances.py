@@ -62,10 +62,15 @@ class ProfileLayer(Struct, frozen=True):
     devices: Devices
 
 
+def _each_once(profiles: Iterable[ProfileLayer]) -> Iterable[ProfileLayer]:
+    """Return each at its last place. A request or an archive can name a large one 50,000 times, and Incus refuses that only late."""
+    return reversed({id(profile): profile for profile in reversed(list(profiles))}.values())
+
+
 def expand_config(profiles: Iterable[ProfileLayer], own: Config) -> dict[str, str]:
     """Return the profiles' config in order, the instance's own on top; sorted by key."""
     expanded: dict[str, str] = {}
-    for profile in profiles:
+    for profile in _each_once(profiles):
         expanded.update(profile.config)
     for told in (STATE, LOSS):  # only the cluster says how an instance is protected
         expanded.pop(told, None)
@@ -76,7 +81,7 @@ def expand_config(profiles: Iterable[ProfileLayer], own: Config) -> dict[str, st
 def expand_devices(profiles: Iterable[ProfileLayer], own: Devices) -> dict[str, dict[str, str]]:
     """Return whole devices, a later one of the same name replacing an earlier one; sorted by name."""
     expanded: dict[str, dict[str, str]] = {}
-    for profile in profiles:
+    for profile in _each_once(profiles):
         expanded.update({name: dict(device) for name, device in profile.devices.items()})
     expanded.update({name: dict(device) for name, device in own.items()})
     return dict(sorted(expanded.items()))

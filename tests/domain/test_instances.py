@@ -142,3 +142,12 @@ def test_a_profile_has_what_only_machines_can():
 def test_no_profile_says_how_an_instance_is_protected():
     said = {"user.actors.ha.state": "protected", "user.actors.ha.loss": "0s"}
     assert expand_config([ProfileLayer("a", said, {})], {}) == {}
+
+
+def test_a_profile_that_is_named_again_and_again_is_applied_once_at_its_last_place():
+    """48,000 times 900 devices held a member for 20 s. Applied each time, these would not end before the test's time does."""
+    names = [str(number) for number in range(100_000)]
+    large = ProfileLayer("large", dict.fromkeys(names, "large"), {name: {"type": "none"} for name in names})
+    profiles = [large, ProfileLayer("small", {"0": "small"}, {"0": {"type": "nic"}})] * 200_000 + [large]
+    assert expand_config(profiles, {}) == large.config
+    assert expand_devices(profiles, {}) == large.devices

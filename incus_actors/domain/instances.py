@@ -87,6 +87,17 @@ def expand_devices(profiles: Iterable[ProfileLayer], own: Devices) -> dict[str, 
     return dict(sorted(expanded.items()))
 
 
+def overridden(profiles: Iterable[ProfileLayer]) -> int:
+    """Return how many keys and options of devices these profiles have that later ones replace."""
+
+    def rows(config: Config, devices: Devices) -> int:
+        return len(config) + sum(map(len, devices.values()))
+
+    layers = list(_each_once(profiles))
+    given = sum(rows(one.config, one.devices) for one in layers)
+    return given - rows(expand_config(layers, {}), expand_devices(layers, {}))
+
+
 # --- devices ------------------------------------------------------------------------------------------------
 
 

@@ -66,6 +66,7 @@ IMAGES: Final = "images"
 #: old and the new one. A key counts as so many more.
 CONFIG_MAX: Final = 400 << 10
 KEY_BYTES: Final = 400  #: so there are at most some thousand keys
+OVERRIDDEN_MAX: Final = 1000  #: keys and options in the profiles of an instance that later ones replace
 #: So much of `volatile.*` doesn't count: what the daemon notes, as in an evacuation, must not keep a full instance from starting.
 _VOLATILE_FREE: Final = 32 << 10
 

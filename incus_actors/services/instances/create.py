@@ -219,6 +219,7 @@ class InstanceCreator:
     def _check_room(self, database: Reader, checked: CheckedRequest, profiles: Sequence[ProfileLayer]) -> Transaction:
         """Return what its transaction must have with it. Raises MemberError unless the project has room for this instance, with these
         profiles, and allows what it is."""
+        project_guard.check_layers(database, checked.project, profiles)
         post = checked.post
         new = Subject(
             post.name,

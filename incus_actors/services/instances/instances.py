@@ -392,6 +392,8 @@ class InstanceService:
         except ValueError:
             architecture = number_of(record.architecture)
         layers = queries.profile_layers(db, ids.values())
+        if tuple(names) != record.profiles:
+            project_guard.check_layers(db, record.project, [layers[ids[name]] for name in names])
         change = InstanceChange(
             architecture=architecture,
             ephemeral=put.ephemeral,

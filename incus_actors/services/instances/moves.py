@@ -167,6 +167,7 @@ class InstanceMoveService:
         devices = rules.canonical_devices({**record.devices, **(post.devices or {})})
         found = queries.profile_layers(database, ids.values())
         layers = [found[ids[profile]] for profile in names]
+        project_guard.check_layers(database, project, layers)
         expanded = rules.expand_devices(layers, devices)
         root_name, root = rules.root_disk(expanded)
         if root.get("pool") != pool:

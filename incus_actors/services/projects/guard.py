@@ -16,7 +16,7 @@ from incus_actors import lazy
 from incus_actors.domain import project_limits as limits
 from incus_actors.domain import project_rules as rules
 from incus_actors.domain.instance_config import DISK_SIZE, SAVED
-from incus_actors.domain.instances import ProfileLayer, check_state_kept, expand_config, expand_devices
+from incus_actors.domain.instances import ProfileLayer, check_state_kept, expand_config, expand_devices, overridden
 from incus_actors.domain.project_rules import Subject
 from incus_actors.errors import BadRequestError, MemberError
 from incus_actors.model.config_values import parse_size
@@ -164,6 +164,16 @@ def check_size(db: Reader, project: str, kind: str, name: str, config: Config) -
         rules.check_size(project, Subject(name, kind, {}, {}), rules.config_bytes(config))
 
 
+def check_layers(db: Reader, project: str, profiles: Sequence[ProfileLayer]) -> None:
+    """Raise BadRequestError if the profiles of a tenant's instance replace too much of each other: no other limit counts that, and it
+    is read at each look at the instance."""
+    if len(profiles) > 1 and overridden(profiles) > rules.OVERRIDDEN_MAX and rules.restricted(config_of(db, project)):
+        raise BadRequestError(
+            f"The profiles of an instance replace more than {rules.OVERRIDDEN_MAX} keys and options of each other",
+            remedy="leave out what has no effect",
+        )
+
+
 def check_snapshots(db: Reader, project: str, snapshots: Iterable[tuple[str, Iterable[Config]]]) -> None:
     """Raise MemberError if a snapshot that comes to a restricted project with its volume, or instance, has so much. Each is given as its name
     and all that is configured of it: archives and other servers may say anything."""
@@ -305,6 +315,8 @@ def check_profile(db: Reader, owner: str, profile_id: int, layer: ProfileLayer) 
         project = _project(db, name)
         if project.matters:
             records = [one for one in queries.all_of(db, projects=[name]) if one.name in names] if names else []
+            for layers in {record.profiles: record.layers for record in records}.values():
+                check_layers(db, name, [layer if one.name == layer.name else one for one in layers])
             changed = [_with_layer(record, layer) for record in records]
             parts.append(_check_changed(db, "profile", project, changed))
             _check_sizes(db, project, profile_id, layer, changed)

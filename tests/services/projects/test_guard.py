@@ -6,11 +6,14 @@ from typing import Any
 
 import pytest
 from gateway_kit import ScratchDatabase
+from instance_kit import machines
 
 from incus_actors.domain.instances import ProfileLayer
 from incus_actors.domain.project_rules import CONFIG_MAX, Subject
-from incus_actors.errors import MemberError
+from incus_actors.errors import ApiError, MemberError
+from incus_actors.model.instances import InstancePatch, InstancePost
 from incus_actors.services.projects import guard
+from incus_actors.state.transactions.profiles import create_profile
 
 
 class Counting(ScratchDatabase):
@@ -78,3 +81,23 @@ def test_a_profile_gives_no_hundred_thousand_devices() -> None:
     with pytest.raises(MemberError, match="too many devices"):
         guard.check_creation(db, "p", new, {})
     assert guard.check_creation(db, "p", Subject("new", "container", {}, devices(8)), {}).guards == ()
+
+
+async def test_profiles_hide_no_thousands_of_devices_from_each_other(tmp_path) -> None:
+    """They counted as 900, and each change of their instance held its member for a second."""
+    async with machines(tmp_path) as (machine,):
+        await machine.add_image()
+        await machine.execute("INSERT INTO projects_config (project_id, key, value) VALUES (1, 'restricted', 'true')")
+        devices = {f"d{number}": {"type": "none"} for number in range(600)}
+        for name in "abcd":
+            await machine.host.commit(create_profile(1, name, "", {}, {} if name == "d" else devices))
+        await machine.create("c1", profiles=["default", "a", "b", "d"])
+        many, instances = ["default", "a", "b", "c"], machine.instances
+        with pytest.raises(ApiError, match="replace more than 1000"):
+            await machine.create("c2", profiles=many)
+        with pytest.raises(ApiError, match="replace more than 1000"):
+            await instances.life.patch("default", "c1", InstancePatch(profiles=many))
+        with pytest.raises(ApiError, match="replace more than 1000"):
+            instances.moves._change(machine.host.record(1), InstancePost(profiles=many), "default", "local")
+        with pytest.raises(ApiError, match="replace more than 1000"):
+            guard.check_profile(machine.database, "default", 5, ProfileLayer("d", {}, devices))

@@ -61,8 +61,8 @@ from incus_actors.drivers.storage.dir import DirStorage
 from incus_actors.drivers.storage.path_trees import PathTrees
 from incus_actors.drivers.storage.pool_paths import PoolPaths
 from incus_actors.drivers.storage.pool_threads import on_pool
-from incus_actors.drivers.storage.sizes import own_size
-from incus_actors.drivers.storage.specs import PoolSpec, VolumeSpec
+from incus_actors.drivers.storage.sizes import disk_usage, own_size
+from incus_actors.drivers.storage.specs import PoolSpec, Usage, VolumeSpec
 from incus_actors.errors import UNREADABLE, ApiError, BadRequestError, MemberError
 from incus_actors.state.queries import images as image_queries
 from incus_actors.state.queries import instances as queries
@@ -193,7 +193,7 @@ class StorageActor(Actor):
             case ResizeVolume(volume, size):
                 return self._alone(self._resize(volume, size), volume)
             case VolumeUsage(volume):
-                return self._driver(volume.pool).volume_usage(volume)
+                return self._usage(volume)
             case CopyVolume(source, target):
                 return self._alone(self._copy(message), source, target)
             case ReceiveVolume():
@@ -264,6 +264,13 @@ class StorageActor(Actor):
         driver = self._driver(volume.pool)
         await check_origin(self._host, driver, volume, size)
         await driver.resize_volume(volume, size)
+
+    async def _usage(self, volume: VolumeSpec) -> Usage:
+        """A disk has no quota: its size is that of its file."""
+        driver = self._driver(volume.pool)
+        found = await driver.volume_usage(volume)
+        disk = await disk_usage(driver.disk_path(volume)) if volume.is_disk else None
+        return found if disk is None else replace(found, total_bytes=disk.total_bytes)
 
     async def _copy(self, message: CopyVolume) -> None:
         driver = self._driver(message.target.pool)

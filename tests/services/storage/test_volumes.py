@@ -389,3 +389,9 @@ async def test_an_owner_that_can_not_be_costs_nobody_else(machine):
     await make(machine, "v2", initial_uid="5")
     assert path is not None
     assert path.restarts == 0
+
+
+async def test_the_state_of_a_block_volume_has_its_size(machine):
+    post = VolumesPost(name="b1", content_type="block", config={"size": "16MiB"})
+    await machine.volumes.life.create("local", "default", post)
+    assert (await machine.volumes.life.state(at("b1"))).usage.total == 16 << 20

@@ -176,9 +176,9 @@ class QemuDriver(Migrating, ExitWatches[RunningMachine]):
         if running is None:
             await self._clean(spec)
             return
-        running.stops += 1
-        await self._destroy(running)
-        await self._over(running)
+        with running.stopping():
+            await self._destroy(running)
+            await self._over(running)
 
     async def _clean(self, spec: InstanceSpec) -> None:
         """Remove what a machine that has ended leaves on the host."""
@@ -196,16 +196,13 @@ class QemuDriver(Migrating, ExitWatches[RunningMachine]):
         running = self._find(spec)
         if running is None:
             raise InstanceBusyError("The instance is already stopped")
-        running.stops += 1
-        try:
+        with running.stopping():
             if force:
                 await self._destroy(running)
             else:
                 limit_s = STOP_TIMEOUT_DEFAULT_S if timeout_s < 0 else timeout_s
                 await self._power_off(running, limit_s)
             await self._over(running)
-        finally:
-            running.stops -= 1
 
     async def save(self, spec: InstanceSpec) -> None:
         """Stop it, and keep what it has in its memory in its volume. Raises ApiError: it runs on then."""
@@ -213,13 +210,10 @@ class QemuDriver(Migrating, ExitWatches[RunningMachine]):
         if running.frozen:
             await self._check_running_fits(spec)  # one that is refused stays frozen
             await self.unfreeze(spec)
-        running.stops += 1
-        try:
+        with running.stopping():
             async with self.remembered(spec):
                 await self._destroy(running)
             await self._over(running)
-        finally:
-            running.stops -= 1
 
     async def _destroy(self, running: RunningMachine) -> None:
         """Ask libvirtd, who then knows at once; without its help the process is killed."""

@@ -10,7 +10,7 @@ import contextlib
 import os
 import signal
 import zlib
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 from pathlib import Path
 from typing import TYPE_CHECKING, Final
 
@@ -53,6 +53,17 @@ class RunningMachine:
         self._on_end = on_end
         self._pidfd = os.pidfd_open(process.pid)
         asyncio.get_running_loop().add_reader(self._pidfd, self._gone)
+
+    @contextlib.contextmanager
+    def stopping(self) -> Iterator[None]:
+        """Count the block among `stops`. If it breaks off after QEMU has ended, that end is told again: the next start waits for `cleaned`."""
+        self.stops += 1
+        try:
+            yield
+        finally:
+            self.stops -= 1
+            if self.ended.done() and not self.cleaned.is_set():
+                self._on_end(self)
 
     def kill(self) -> None:
         """End it like a power cut."""

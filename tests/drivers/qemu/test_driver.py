@@ -255,3 +255,14 @@ async def test_a_machine_has_what_it_was_given_and_hears_its_power_button(driver
     await driver.stop(spec, timeout_s=STOP_S)
     assert driver.status(spec) is RunStatus.STOPPED
     assert "Power down" in (spec.log_dir / "console.log").read_text(errors="replace")
+
+
+async def test_it_starts_again_after_it_has_ended_in_a_stop_that_broke_off(
+    driver: QemuDriver, spec: InstanceSpec
+) -> None:
+    """Nobody tidied up after it, and its next start, or arrival, waited for that for ever."""
+    await driver.start(spec)
+    with patch.object(driver, "_destroy", dying_after(driver._destroy)), pytest.raises(EOFError):
+        await driver.stop(spec, force=True)
+    await driver.start(spec)
+    assert driver.status(spec) is RunStatus.RUNNING

@@ -62,16 +62,20 @@ def check_allowed(host: Host, record: InstanceRecord, caller: Caller | None = No
         raise BadRequestError(str(error)) from None
 
 
+def _is_protected(record: InstanceRecord) -> bool:
+    return is_true(record.expanded_config.get("security.protection.delete"))
+
+
 def goes_when_stopped(record: InstanceRecord) -> bool:
     """Return whether an instance is ephemeral, and not protected from deletion."""
-    return record.ephemeral and not is_true(record.expanded_config.get("security.protection.delete"))
+    return record.ephemeral and not _is_protected(record)
 
 
 def check_deletable(host: Host, record: InstanceRecord) -> None:
     """Raise ApiError while an instance is being made, is protected, or runs."""
     if record.phase is Phase.CREATING:
         check_free(True, "create")
-    if is_true(record.expanded_config.get("security.protection.delete")):
+    if _is_protected(record):
         raise BadRequestError("Instance is protected")
     if host.status(record) not in (RunStatus.STOPPED, RunStatus.ERROR):
         raise BadRequestError("Instance is running")

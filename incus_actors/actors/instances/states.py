@@ -78,8 +78,7 @@ class InstanceStatesActor(Actor):
         for first in range(0, len(message.ids), READ_TOGETHER):
             if records:
                 await let_others()
-            with self._host.database().snapshot() as snapshot:
-                found = queries.by_ids(snapshot, message.ids[first : first + READ_TOGETHER], whole=False)
+            found = queries.by_ids(self._host.database(), message.ids[first : first + READ_TOGETHER], whole=False)
             records += [record for record in found.values() if record.node_id == self._host.member_id()]
         if not message.full:
             return {str(record.id): [shown_status(self._host, record).code] for record in records}

@@ -164,8 +164,7 @@ class InstanceService:
 
     def record(self, project: str, name: str) -> InstanceRecord:
         """Return an instance of this member. Raises NotFoundError with Incus' text."""
-        with self._host.database().snapshot() as snapshot:
-            found = queries.find(snapshot, project, name)
+        found = queries.find(self._host.database(), project, name)
         if found is None:
             raise queries.missing(self._host.database(), project, name)
         if found.node_id != self._host.member_id():

@@ -167,7 +167,7 @@ def check_size(db: Reader, project: str, kind: str, name: str, config: Config) -
 def check_layers(db: Reader, project: str, profiles: Sequence[ProfileLayer]) -> None:
     """Raise BadRequestError if the profiles of a tenant's instance replace too much of each other: no other limit counts that, and it
     is read at each look at the instance."""
-    if len(profiles) > 1 and overridden(profiles) > rules.OVERRIDDEN_MAX and rules.restricted(config_of(db, project)):
+    if len(profiles) > 1 and rules.restricted(config_of(db, project)) and overridden(profiles) > rules.OVERRIDDEN_MAX:
         raise BadRequestError(
             f"The profiles of an instance replace more than {rules.OVERRIDDEN_MAX} keys and options of each other",
             remedy="leave out what has no effect",
